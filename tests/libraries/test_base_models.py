@@ -158,7 +158,7 @@ def own_model():
     return transformers.BertForSequenceClassification.from_pretrained("base")
 
 
-def test_a_model_that_own_code_loads_must_keep_its_tokenizer():
+def test_a_model_that_own_code_loads_must_keep_its_tokenizer(capsys):
     config = transformers.BertConfig(vocab_size=32, **SIZES)
     save_with_words(transformers.BertForSequenceClassification(config), Path("base"))
     shutil.copytree("base", "original")
@@ -171,6 +171,14 @@ def test_a_model_that_own_code_loads_must_keep_its_tokenizer():
     with pytest.raises(JobError, match=r"differ in tokenizer\.json"):
         coterie.predict("run", "new.csv")
     assert coterie.predict("run", "new.csv", use={"tokenizer": "original"}) == expected
+    assert "config.json" not in capsys.readouterr().err
+    config.hidden_act = "relu"
+    config.save_pretrained("base")
+    coterie.load("run")
+    assert "config.json of the base model base has changed" in capsys.readouterr().err
+    sgd = partial(torch.optim.SGD, lr=0.1)
+    coterie.train(task, sgd, 2, {"steps": 2}, root=".", show=bool, resume="runs/run")
+    assert "changed since the checkpoint" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

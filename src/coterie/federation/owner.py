@@ -34,7 +34,7 @@ from coterie.tasks.base import NamedTask
 from coterie.tasks.building.kinds import from_spec_on, validate_task
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.building.table_task import read_dataset
-from coterie.tasks.datasets.data_signature import INPUT, describe_data
+from coterie.tasks.datasets.data_signature import INPUT, describe_data, pin_model
 from coterie.tasks.datasets.samples import MapStyle
 from coterie.training.record_privacy import batch_dependence_warning
 
@@ -88,6 +88,8 @@ class OwnerAgent:
         self.job = job
         self.task = task
         self.trainer = LocalTrainer(job, task, optimizer)
+        is_pinned = isinstance(job.task, LanguageModelSpec)
+        self.pins = {} if is_pinned else pin_model(task, self.trainer.model)
         self.settings = self.trainer.settings
         self.layout = self.trainer.values.layout
         self.personal = self.trainer.first_personal

@@ -134,7 +134,8 @@ class FederatedRun:
         if self._link.is_real and not self._is_resumed:
             self._save(is_logged=False)  # store the port before any guest learns it
         run.start(self._start)
-        run.log(events.ModelSignature(**self._owner.signature().model_dump()))
+        signature = self._owner.signature().model_copy(update=self._owner.pins)
+        run.log(events.ModelSignature(**signature.model_dump()))
         decision = events.Decision(
             number=1,
             text="federated rounds",

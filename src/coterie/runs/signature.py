@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_serializer
+from pydantic import BaseModel, ConfigDict, Field, FiniteFloat, ValidationError, model_serializer
 
 from coterie.config.chat_options import TemplateOptions
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -18,10 +18,13 @@ from coterie.runs.folder.find_run import EVENTS_FILE
 SIGNATURE_EVENT = "signature"
 MAX_NAMES = 10_000  # further class or column names are left out
 MAX_NAME_CHARS = 200
+MAX_UNSTORED = 1000
 
 Name = Annotated[str, Field(max_length=MAX_NAME_CHARS)]
 Names = Annotated[tuple[Name, ...], Field(max_length=MAX_NAMES)]
 Shape = Annotated[tuple[Annotated[int, Field(ge=-1)], ...], Field(max_length=32)]
+# A random projection of a tensor, its norm, and the relative precision of its type.
+Checksum = tuple[FiniteFloat, FiniteFloat, FiniteFloat]
 
 
 class _Part(BaseModel):
@@ -50,13 +53,16 @@ class Signature(_Part):
     template_options: TemplateOptions = {}  # those of the job, and those chosen for the data
     # The mean length of a language model's training examples, and 0 for other models.
     tokens_per_sample: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
-    # The SHA-256 of each file of the tokenizer or the processor of a pretrained model.
+    # The SHA-256 of the configuration, tokenizer and processor files of a pretrained model.
     processor_files: Annotated[dict[Name, Name], Field(max_length=1000)] = {}
+    # The tensors that a user's model holds outside its state dict.
+    unstored_weights: Annotated[dict[Name, Checksum], Field(max_length=MAX_UNSTORED)] = {}
 
     @model_serializer(mode="wrap")
-    def _without_empty_files(self, dump: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
+    def _without_empty_pins(self, dump: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
         """Keep the digest of a federation's terms as it was in earlier releases."""
-        return {key: each for key, each in dump(self).items() if each or key != "processor_files"}
+        pins = ("processor_files", "unstored_weights")
+        return {key: each for key, each in dump(self).items() if each or key not in pins}
 
 
 def read_signature(run: Path, task: str = "") -> Signature | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import math
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -31,6 +32,8 @@ from coterie.machine.compute.torch_device import (
 from coterie.machine.dependencies.libraries import loaded_libraries
 from coterie.machine.dependencies.torch_import import keep_freed_memory
 from coterie.machine.dependencies.torch_internals import has_gradient_hooks
+from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.runs.signature import Signature
 from coterie.sync.fragments import is_large
 from coterie.tasks.base import (
     AccumulatingTask,
@@ -44,7 +47,7 @@ from coterie.tasks.base import (
 from coterie.tasks.building.table_task import EncodedTableTask
 from coterie.tasks.collecting import collector_of, score_model
 from coterie.tasks.datasets.columns import row_order_checksum
-from coterie.tasks.datasets.data_signature import describe_training
+from coterie.tasks.datasets.data_signature import describe_data, pin_model
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
 from coterie.tasks.host_inputs import pair_to_device
@@ -52,6 +55,7 @@ from coterie.tasks.hub.seq2seq import Seq2Seq
 from coterie.tasks.inputs.pipeline import InputPipeline
 from coterie.tasks.keras import KerasParts, mean_weight
 from coterie.tasks.supervised import Supervised
+from coterie.tasks.unstored_weights import check_unstored
 from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
@@ -122,6 +126,7 @@ class ModelLearner:
             self.model = model.to(setup.device)
         self.setup = setup
         self.task = setup.task
+        self._pins = pin_model(self.task, self.model) if frozen_of is None else {}
         is_pretrained = isinstance(self.task, Supervised) and self.task.score_batch_size
         is_unlimited = is_pretrained and not own_limit_bytes()
         if is_unlimited and setup.device == "cpu" and device_free_bytes("cpu") > AMPLE_BYTES:
@@ -195,7 +200,7 @@ class ModelLearner:
             order_digest=self.order_digest,
             batch=self.setup.user_loop.batch_size if self.setup.user_loop else None,
             sources=self.task.source_sizes if isinstance(self.task, MultiSourceTask) else (),
-            signature=describe_training(self.task, self.model),
+            signature=self.signature(),
             data=self.setup.data_fingerprint,
             sample_costs=self.sample_costs,
             counts_steps=self.setup.count_round is not None,
@@ -591,6 +596,10 @@ class ModelLearner:
         if is_cold and slow_dtype(self.model) is None:
             self.scratch_copy().step(indices)
 
+    def signature(self) -> Signature:
+        """Describe the task's data, and the parts of the model that checkpoints do not store."""
+        return describe_data(self.task).model_copy(update=self._pins)
+
     def weights(self) -> dict[str, Tensor]:
         """Return a copy of the model's state dict on the CPU."""
         return {name: copy_to_cpu(value) for name, value in self.weight_views().items()}
@@ -605,6 +614,7 @@ class ModelLearner:
         """Return this agent's own state: optimizer, scheduler, counters and random state."""
         loop = self.setup.user_loop
         return {
+            **({"pins": self._pins} if any(self._pins.values()) and loop is None else {}),
             **({"reads_ahead": True} if loop is not None and loop.reads_ahead else {}),
             "draws": self.random_state.state(),
             "trained": list(self.layout.names),
@@ -616,6 +626,8 @@ class ModelLearner:
         """Load weights and private state, or raise CheckpointError if they do not fit."""
         check_weights(self.model.state_dict(), weights)
         check_optimizer_kind(self.optimizer, private)
+        if self._pins and "pins" in private:
+            self._check_base_model(private["pins"])
         self.model.load_state_dict(weights)
         self._trained_parameters.share(private.get("trained", self.layout.names))
         self.abandon_send_buffers()
@@ -625,6 +637,25 @@ class ModelLearner:
             self.setup.user_loop.expect_read_ahead()
         if self.collector is not None:
             self.collector.restore(private["collected"])
+
+    def _check_base_model(self, pins: Mapping[str, Any]) -> None:
+        """Compare what the user's code has loaded with the pins of a checkpoint."""
+
+        def compute() -> None:
+            self.task.loss(self.model, self.task.fetch([0, 0]))
+
+        files = self._pins["processor_files"]
+        if changed := [n for n, old in pins["processor_files"].items() if files.get(n, old) != old]:
+            print(
+                f"{WARNING_PREFIX}The base model has changed since the checkpoint, and differs in "
+                f"{', '.join(changed)}. Restore it, or start a new run.",
+                file=sys.stderr,
+            )
+        # The initial values are compared first, because training itself may change such tensors.
+        if (pinned := pins["unstored_weights"]) == self._pins["unstored_weights"]:
+            return
+        if warning := check_unstored(self.model, pinned, compute):
+            print(f"{WARNING_PREFIX}{warning}", file=sys.stderr)
 
 
 class _ScratchLearner(ModelLearner):

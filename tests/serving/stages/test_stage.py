@@ -30,6 +30,19 @@ def chain():
     return nn.Sequential(*layers)
 
 
+def narrow():
+    return chain().bfloat16()
+
+
+def wide():
+    layers = [nn.Unflatten(1, (1, 6)), nn.Conv1d(1, 1, 1, bias=False), nn.Flatten(), *chain()]
+    return nn.Sequential(*layers).double()
+
+
+def shifted_half():
+    return Shifted().half()
+
+
 class Shifted(nn.Module):
     '''Has a tensor that is neither a parameter nor among the weights.'''
 
@@ -96,7 +109,7 @@ async def answer_in_stages(source, outline, workers, inputs):
     return await asyncio.to_thread(model.predict, inputs)
 
 
-@pytest.mark.parametrize("name", ["chain", "Shifted"])
+@pytest.mark.parametrize("name", ["chain", "Shifted", "narrow", "wide", "shifted_half"])
 def test_stages_answer_as_the_whole_model(saved_run, name, monkeypatch):
     monkeypatch.setattr("coterie.serving.stages.stage.MEASURE_S", 0.0)
     source = saved_run(name)
@@ -109,4 +122,5 @@ def test_stages_answer_as_the_whole_model(saved_run, name, monkeypatch):
     whole = open_model(source.path, device="cpu")
     assert sum(sizes) == sum(p.numel() for p in whole.module.parameters())
     assert min(sizes) > 0
+    assert outline.model.outputs == whole.outputs
     np.testing.assert_allclose(answered["output"], whole.predict(inputs)["output"], rtol=1e-5)

@@ -52,7 +52,6 @@ from coterie.knowledge.transfer_method import TransferMethod
 from coterie.knowledge.update_store import UpdateStore
 from coterie.machine.compute.torch_device import device_time_s
 from coterie.runs.limits import Limits
-from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tasks.datasets.passes import Streamed
 from coterie.tasks.supervised import Supervised
 from coterie.tracebacks import traceback_of
@@ -336,14 +335,17 @@ class SeparateAgent:
         """Find out which tasks this agent can train, and how long a step of each takes."""
         step_s = dict[str, float]()
         failures = dict[str, str]()
+        found = {}
         traceback = ""
         for task in self.spec.tasks:
             try:
-                step_s[task] = self._time_steps(ModelLearner(self._task_setup(task)))
+                learner = ModelLearner(self._task_setup(task))
+                step_s[task] = self._time_steps(learner)
+                found[task] = learner.signature()
+                del learner  # The next task needs its memory.
             except Exception as error:  # of the user's own code: the other tasks go on
                 failures[task] = f"its first steps failed: {quoted(error)}"
                 traceback = traceback_of(error)
-        found = {task: describe_data(self._task_setup(task).task) for task in step_s}
         return TaskCapabilities(
             step_s=step_s, refused=failures, traceback=traceback, signatures=found
         )

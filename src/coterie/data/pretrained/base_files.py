@@ -2,7 +2,7 @@
 
 A run that has trained `task.pretrained` stores all weights, so it opens with this copy alone. A
 language model is loaded from its own folder, which must still agree with the copy. If the
-user's own code loads a model, its run has only the digests of the tokenizer and the processor.
+user's own code loads a model, its run has only the digests of these files.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from coterie.errors import JobError
 from coterie.machine.files.atomic_file import atomic_write
 
 Spec = TypeVar("Spec")
-MODEL_SETTINGS = (CONFIG_FILE, "generation_config.json")
+GENERATION_FILE = "generation_config.json"
 
 
 def base_name(spec: object) -> str | None:
@@ -66,7 +66,7 @@ def _folder_to_copy(spec: object, root: str) -> Path | None:
 
 
 def with_stored_base(spec: Spec, run: Path) -> Spec:
-    """Return a task whose `pretrained` names the run's copy. It only suits trained weights."""
+    """Return a task whose `pretrained` names the run's copy, which has no weights of its own."""
     if not (isinstance(spec, PretrainedSpec) and spec.pretrained):
         return spec
     if (stored := stored_base_files(run)) is None:
@@ -94,23 +94,35 @@ def check_base_files(spec: object, root: str, run: Path) -> None:
 
 
 def processor_digests(name: str) -> dict[str, str]:
-    """Return the SHA-256 of each tokenizer or processor file that this machine has of a model."""
+    """Return the SHA-256 of a model's configuration, tokenizer and processor on this machine."""
     with suppress(OSError):
         if folder := Path(name) if os.path.isdir(name) else cached_snapshot(name, None):
             digests = _digests(folder).items()
-            return {file: each.hex() for file, each in digests if file not in MODEL_SETTINGS}
+            return {file: each.hex() for file, each in digests if file != GENERATION_FILE}
     return {}
 
 
 def check_processor(name: str, root: str, recorded: Mapping[str, str]) -> None:
-    """Raise JobError if a model's files differ from an earlier result of `processor_digests`."""
+    """Raise JobError if a model's tokenizer or processor differs from its recorded digests."""
     now = processor_digests(str(find_folder(name, root) or prefetch(name, None) or name))
-    if changed := sorted(file for file in recorded if now and now.get(file) != recorded[file]):
+    files = recorded.keys() - {CONFIG_FILE}
+    if changed := sorted(file for file in files if now and now.get(file) != recorded[file]):
         raise JobError(
             f"The base model has changed. The files of {name} are not those with which the run was "
             f"trained, and differ in {', '.join(changed)}. Restore them, or choose the "
             "preprocessing with --use tokenizer=NAME or --use transform=my_task:prepare."
         )
+
+
+def configuration_warning(name: str, root: str, recorded: Mapping[str, str]) -> str:
+    """Return a warning if a model's configuration differs from its recorded digest."""
+    now = processor_digests(str(find_folder(name, root) or name)).get(CONFIG_FILE)
+    if now is None or recorded.get(CONFIG_FILE, now) == now:
+        return ""
+    return (
+        f"The file {CONFIG_FILE} of the base model {name} has changed since the run was trained, "
+        "so predictions may differ. Restore that file."
+    )
 
 
 def _digests(folder: Path) -> dict[str, bytes]:

@@ -27,7 +27,6 @@ from coterie.runs.epoch_record import EpochRecord
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.recorder import MemoryEvents, RunEnd, RunRecorder
-from coterie.tasks.datasets.data_signature import describe_training
 from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
 from coterie.training.optimizer_state import followed_by, learning_rate_of
 from coterie.training.random_state import repeatable
@@ -232,7 +231,7 @@ class SingleDeviceRun:
         if changed := checkpoint.changed_order_warning(self.learner.order_digest, meta):
             run.warn(changed)
         run.log(events.Agent(member=AGENT_NAME, state="ready"))
-        signature = describe_training(self.learner.task, self.learner.model)
+        signature = self.learner.signature()
         run.log(events.ModelSignature(**signature.model_dump()))
         self._log_data_warnings()
         reason = "One device needs no synchronisation."

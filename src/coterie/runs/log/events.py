@@ -122,7 +122,9 @@ class ModelSignature(Record, kind="signature"):
     tokens_per_sample: float = OPTIONAL
     """The mean number of tokens in a language model's training examples, or else 0."""
     processor_files: Mapping[str, str] = OPTIONAL
-    """The SHA-256 of each tokenizer or processor file of a pretrained model."""
+    """The SHA-256 of the configuration, tokenizer and processor files of a pretrained model."""
+    unstored_weights: Mapping[str, Sequence[float]] = OPTIONAL
+    """A checksum of each tensor that the user's model holds outside its state dict."""
 
 
 class ModelLayout(Record, kind="layout"):

@@ -32,7 +32,7 @@ from coterie.config.task_specs import (
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
 from coterie.data.pretrained.adapter_folder import apply_adapter
-from coterie.data.pretrained.base_files import base_name, check_processor
+from coterie.data.pretrained.base_files import base_name, check_processor, configuration_warning
 from coterie.errors import CheckpointError, JobError, quoted
 from coterie.machine.compute.torch_device import best_device, device_for, fork_random_state
 from coterie.machine.dependencies.torch_internals import COMPILED_PREFIX
@@ -42,6 +42,7 @@ from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.signature import Signature
+from coterie.serving.inputs.made_up_inputs import make_up_inputs
 from coterie.serving.loading.in_bits import bits_warning, load_in_bits
 from coterie.serving.loading.language_run import build_language_model, with_trained
 from coterie.serving.loading.pretrained import load_pretrained, open_adapter
@@ -61,6 +62,7 @@ from coterie.tasks.multi_task.network import MultiTaskNet
 from coterie.tasks.reinforcement.actor_critic import ActorCritic
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.episodes import SAMPLED
+from coterie.tasks.unstored_weights import check_unstored
 from coterie.training.random_state import initial_seed
 from coterie.training.serialization import find_difference
 
@@ -304,8 +306,27 @@ def load_trained(
     if isinstance(module, CombinedForecaster):
         weight = _latest_metrics(source, stored).get(MODEL_WEIGHT, module.model_weight)
         module.model_weight.fill_(weight)
+    if not base_name(source.spec):
+        _check_own_base(module, source, signature)
     module = move_to_device(module, device)
     return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
+
+
+def _check_own_base(module: nn.Module, source: Source, signature: Signature) -> None:
+    if signature.processor_files and (name := tokenizer_name(module)):
+        say_once(configuration_warning(name, source.root, signature.processor_files))
+    try:
+        check_unstored_weights(module, signature)
+    except CheckpointError as error:
+        if source.spec is not None:
+            raise
+        say_once(str(error))  # A script may have trained and saved those weights itself.
+
+
+def check_unstored_weights(module: nn.Module, signature: Signature) -> None:
+    """Raise CheckpointError if the user's code has loaded other base weights than in training."""
+    predict = functools.partial(make_up_inputs, module, signature, 2)
+    say_once(check_unstored(module, signature.unstored_weights, predict))
 
 
 def _was_sampled(source: Source, stored: StoredWeights, default: bool) -> bool:

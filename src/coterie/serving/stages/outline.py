@@ -18,8 +18,8 @@ from coterie.config.task_specs import SeparateTask, TaskSpec
 from coterie.errors import JobError
 from coterie.runs.checkpoints.safetensors_header import Header, TensorEntry
 from coterie.runs.signature import Signature
+from coterie.serving.inputs.float_inputs import convert_rejected_floats
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
-from coterie.serving.inputs.preprocessing import arrange_inputs
 from coterie.serving.loading.load import (
     TrainedModel,
     built_by_user,
@@ -60,7 +60,7 @@ class MappedWeights:
         return cls(stored.version, {name: by_id[id(each)] for name, each in fitting.items()})
 
     def files(self, names: Iterable[str]) -> Files:
-        """Compose a file for each tensor, so that a transfer resumes although the plan changes."""
+        """Compose a file for each tensor, so that a transfer can resume under another plan."""
         headers = {block_hash(n.encode())[:32]: Header({n: self.tensors[n]}, {}) for n in names}
         return {f"{stem}.safetensors": header.ranges() for stem, header in headers.items()}
 
@@ -127,7 +127,7 @@ def build_untrained(source: Source, model: str, device: str) -> nn.Module:
 
 def cut_model(module: nn.Module, signature: Signature, cuts: Sequence[str]) -> list[nn.Module]:
     """Split a model before each module in `cuts`, or raise `JobError` if that is impossible."""
-    example = arrange_inputs(make_up_inputs(module, signature, 2))
+    example = _example(module, signature, 2)
     # Only trainable modules count as layers, so frozen ones are unfrozen first.
     return [stage.module for stage in split_model(_unfrozen(module), cuts, example)]
 
@@ -136,12 +136,21 @@ def pass_sample(
     module: nn.Module, signature: Signature, cuts: Sequence[str]
 ) -> Iterator[tuple[nn.Module, Sequence[Tensor], Any]]:
     """Yield each stage of a meta-device model, with its inputs and outputs for one sample."""
-    inputs = (make_up_inputs(module, signature, 1)[INPUT].to(NO_MEMORY),)
+    inputs = (_example(module, signature, 1).to(NO_MEMORY),)
     for stage in cut_model(module, signature, cuts):
         with torch.no_grad():
             outputs = stage(*inputs)
         yield stage, inputs, outputs
         inputs = outputs
+
+
+def _example(module: nn.Module, signature: Signature, num_samples: int) -> Tensor:
+    """Return a synthetic input in the type that the model's first layer receives."""
+    convert_rejected_floats(module, signature, has_transform=False)
+    received: list[Tensor] = []
+    with module.register_forward_pre_hook(lambda _, inputs: received.extend(inputs)):
+        example = make_up_inputs(module, signature, num_samples)[INPUT]
+    return example.to(received[-1].dtype) if received else example
 
 
 def named_tensors(module: nn.Module) -> dict[str, Tensor]:

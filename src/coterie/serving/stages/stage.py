@@ -16,7 +16,8 @@ from coterie.machine.compute.device_failure import checking_ids
 from coterie.machine.compute.torch_device import device_id, device_time_s, free_bytes
 from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.runs.signature import Signature
-from coterie.serving.loading.load import read_weights
+from coterie.serving.inputs.float_inputs import convert_rejected_floats
+from coterie.serving.loading.load import check_unstored_weights, read_weights
 from coterie.serving.loading.source import Source
 from coterie.serving.models.torch_model import name_outputs
 from coterie.serving.stages.outline import (
@@ -36,7 +37,7 @@ MEASURE_S = 0.5  # for all layers together, which spans several periods of a CPU
 
 
 class PredictionStage:
-    """An agent's service. `build` creates the model on a device, by default that of the job.
+    """Runs one stage on an agent. `build` replaces the job's model, and takes a device.
 
     New weights wait on disk while the old ones are in use, so the device never holds both.
     """
@@ -86,11 +87,15 @@ class PredictionStage:
         assert self._received is not None
         with self._received as folder:
             for place in (NO_MEMORY, IN_MEMORY):
-                module = cut_model(self._build(place), signature, cuts)[index]
+                module = self._build(place)
+                check_unstored_weights(module, signature)
+                module = cut_model(module, signature, cuts)[index]
                 module.load_state_dict(_copy_weights(folder, module), strict=False, assign=True)
                 if not any(tensor.is_meta for tensor in named_tensors(module).values()):
                     break
         self.module = module.eval().to(self._device)
+        if index == 0:  # The server may apply a transform.
+            convert_rejected_floats(self.module, signature, has_transform=True)
 
     def _unload(self) -> None:
         was_traced = isinstance(self.module, fx.GraphModule)

@@ -25,6 +25,7 @@ from coterie.tasks.outputs import ANSWER_SPAN
 from coterie.tasks.post_training import PostTrainingData
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.sharing.datasets import RemoteSamples
+from coterie.tasks.unstored_weights import pin_unstored
 from coterie.tasks.unsupervised.contrastive import Contrastive
 
 NUM_SAMPLES = 3  # samples that are compared to find variable sizes
@@ -44,13 +45,13 @@ DATATYPES = {
 }
 
 
-def describe_training(task: IndexedTask, model: nn.Module) -> Signature:
-    """Describe a task's data, and the tokenizer or processor that predictions will load by name."""
-    signature = describe_data(task)
+def pin_model(task: IndexedTask, model: nn.Module) -> dict[str, Any]:
+    """Return the fields of a signature that identify what the user's code has to load again."""
+    if isinstance(task, LanguageModel | HubTraining):
+        return {}
     name = getattr(getattr(base_model(model), "config", None), "name_or_path", None)
-    if not (name and isinstance(name, str)) or isinstance(task, LanguageModel | HubTraining):
-        return signature
-    return signature.model_copy(update={"processor_files": processor_digests(name)})
+    files = processor_digests(name) if name and isinstance(name, str) else {}
+    return {"processor_files": files, "unstored_weights": pin_unstored(model)}
 
 
 def describe_data(task: IndexedTask) -> Signature:

@@ -1,0 +1,155 @@
+"""Pins the tensors that a user's model holds outside its state dict, which a run does not store.
+
+A checksum tolerates rounding, because machines may compute a tensor or choose its type differently.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from coterie.errors import CheckpointError
+from coterie.machine.compute.torch_device import fork_random_state
+from coterie.machine.dependencies.torch_internals import COMPILED_PREFIX
+from coterie.runs.log.event_text import join_some
+from coterie.runs.signature import MAX_NAME_CHARS, MAX_UNSTORED, Checksum
+
+TOLERANCE = 1e-4  # relative to the norm of a tensor
+CHUNK_VALUES = 1 << 20
+MAX_DEPTH = 2  # of the containers and plain objects in which modules are looked for
+MAX_ITEMS = 200  # of each container
+# Training may wrap the module that predictions use.
+PREFIXES = ("", "encoder.", "model.", "module.", COMPILED_PREFIX)
+
+
+def pin_unstored(model: nn.Module) -> dict[str, Checksum]:
+    """Return the checksum of each tensor outside the state dict, starting with the parameters."""
+    tensors = _unstored(model)
+    names = sorted(tensors, key=lambda name: not isinstance(tensors[name], nn.Parameter))
+    return {name: _checksum(tensors[name]) for name in names[:MAX_UNSTORED]}
+
+
+def check_unstored(
+    model: nn.Module, pinned: Mapping[str, Sequence[float]], compute: Callable[[], object]
+) -> str:
+    """Raise CheckpointError if `compute` reads a parameter that has changed since it was pinned.
+
+    Returns:
+        A warning if it reads another changed tensor, which may be a cache, or if `compute` fails.
+    """
+    changed = {}
+    for name, tensor in _unstored(model).items() if pinned else ():
+        before = next((pinned[p + name] for p in PREFIXES if p + name in pinned), None)
+        if before and not _agree(before, _checksum(tensor)):
+            changed[name] = tensor
+    if not changed:
+        return ""
+    reads = _Reads()
+    try:
+        with fork_random_state(), torch.no_grad(), reads:
+            compute()
+        names = [name for name, tensor in changed.items() if id(tensor) in reads.ids]
+    except Exception:  # The user's module may raise anything.
+        names = [*changed]
+    text = (
+        f"The values of {join_some(names, ', ')} are not those with which the run was trained. The "
+        "run does not store them, because they are not in the model's `state_dict`. Restore the "
+        "base model or the code that they come from, or start a new run."
+    )
+    if any(isinstance(each, nn.Parameter) and id(each) in reads.ids for each in changed.values()):
+        raise CheckpointError(text)
+    return text if names else ""
+
+
+class _Reads(TorchFunctionMode):
+    """Collects the IDs of the arguments of torch's functions."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.ids: set[int] = set()
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        for value in (*args, *(kwargs or {}).values()):
+            self.ids.update(map(id, value if isinstance(value, list | tuple) else [value]))
+        return func(*args, **(kwargs or {}))
+
+
+def _unstored(model: nn.Module) -> dict[str, Tensor]:
+    stored = {
+        each.data_ptr() for each in model.state_dict(keep_vars=True).values() if _is_plain(each)
+    }
+    found = {}
+    for prefix, module in _reachable_modules(model):
+        own = [*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)]
+        for name, value in (*own, *vars(module).items()):
+            if _is_plain(value) and value.data_ptr() not in stored:
+                found[(prefix + name)[-MAX_NAME_CHARS:]] = value
+    return found
+
+
+def _is_plain(value: Any) -> bool:
+    if type(value) not in (Tensor, nn.Parameter) or value.layout != torch.strided:
+        return False
+    return not (value.is_meta or value.is_nested or value.is_quantized or value.is_complex())
+
+
+def _reachable_modules(model: nn.Module) -> list[tuple[str, nn.Module]]:
+    """Return the submodules, and the modules in their attributes and in their files' globals."""
+    found = [(name and f"{name}.", each) for name, each in model.named_modules()]
+    seen = {id(each) for _, each in found}
+    files = set[str]()
+    for prefix, module in found:  # The list grows during the loop.
+        held = [(prefix + name, each) for name, each in module.named_children()]
+        for name, value in vars(module).items():
+            held += _modules_in(prefix + name, value, MAX_DEPTH)
+        if (file := type(module).__module__) not in files:
+            files.add(file)
+            for name, value in [*getattr(sys.modules.get(file), "__dict__", {}).items()]:
+                held += _modules_in(f"global {name}", value, 0)
+        for name, each in held:
+            if id(each) not in seen:
+                seen.add(id(each))
+                found.append((f"{name}.", each))
+    return found
+
+
+def _modules_in(name: str, value: Any, depth: int) -> Iterator[tuple[str, nn.Module]]:
+    kind = type(value)  # `isinstance` would make a lazy proxy load its object.
+    if issubclass(kind, nn.Module):
+        yield name, value
+    elif depth and not issubclass(kind, type | ModuleType):
+        items: Any = ()
+        if issubclass(kind, list | tuple):
+            items = enumerate(value)
+        elif issubclass(kind, dict):
+            items = value.items()
+        elif kind.__dictoffset__:
+            items = getattr(value, "__dict__", {}).items()
+        for key, item in [*islice(items, MAX_ITEMS)]:
+            yield from _modules_in(f"{name}.{key}", item, depth - 1)
+
+
+def _checksum(tensor: Tensor) -> Checksum:
+    generator = np.random.RandomState(0)  # Its stream never changes.
+    projection = 0.0
+    squares = 0.0
+    for chunk in torch.split(tensor.detach().flatten(), CHUNK_VALUES):
+        values = chunk.cpu().float().nan_to_num(0.0, 0.0, 0.0).double()
+        projection += float(values @ torch.from_numpy(generator.uniform(-1, 1, len(values))))
+        squares += float(values @ values)
+    precision = torch.finfo(tensor.dtype).eps if tensor.is_floating_point() else 0.0
+    return projection, math.sqrt(squares), precision
+
+
+def _agree(before: Sequence[float], now: Checksum) -> bool:
+    rounding = max(before[2], now[2]) if before[2] != now[2] else 0.0
+    return math.dist(before[:2], now[:2]) <= max(TOLERANCE, rounding) * before[1]
