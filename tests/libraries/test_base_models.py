@@ -178,7 +178,7 @@ def test_a_model_that_own_code_loads_must_keep_its_tokenizer(capsys):
     assert "config.json of the base model base has changed" in capsys.readouterr().err
     sgd = partial(torch.optim.SGD, lr=0.1)
     coterie.train(task, sgd, 2, {"steps": 2}, root=".", show=bool, resume="runs/run")
-    assert "changed since the checkpoint" in capsys.readouterr().err
+    assert "changed since the checkpoint" in Path("runs/run/events.jsonl").read_text()
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from coterie.runs.log.event_text import join_some
 from coterie.runs.signature import MAX_NAME_CHARS, MAX_UNSTORED, Checksum
 
 TOLERANCE = 1e-4  # relative to the norm of a tensor
-CHUNK_VALUES = 1 << 20
+MAX_VALUES = 8192  # of each tensor, so that a large model does not delay the first step
 MAX_DEPTH = 2  # of the containers and plain objects in which modules are looked for
 MAX_ITEMS = 200  # of each container
 # Training may wrap the module that predictions use.
@@ -84,14 +84,13 @@ class _Reads(TorchFunctionMode):
 
 
 def _unstored(model: nn.Module) -> dict[str, Tensor]:
-    stored = {
-        each.data_ptr() for each in model.state_dict(keep_vars=True).values() if _is_plain(each)
-    }
+    state = model.state_dict(keep_vars=True)  # The user's method may rename or copy tensors.
+    stored = {each.data_ptr() for each in state.values() if _is_plain(each)}
     found = {}
     for prefix, module in _reachable_modules(model):
         own = [*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)]
         for name, value in (*own, *vars(module).items()):
-            if _is_plain(value) and value.data_ptr() not in stored:
+            if _is_plain(value) and value.data_ptr() not in stored and prefix + name not in state:
                 found[(prefix + name)[-MAX_NAME_CHARS:]] = value
     return found
 
@@ -139,15 +138,12 @@ def _modules_in(name: str, value: Any, depth: int) -> Iterator[tuple[str, nn.Mod
 
 
 def _checksum(tensor: Tensor) -> Checksum:
-    generator = np.random.RandomState(0)  # Its stream never changes.
-    projection = 0.0
-    squares = 0.0
-    for chunk in torch.split(tensor.detach().flatten(), CHUNK_VALUES):
-        values = chunk.cpu().float().nan_to_num(0.0, 0.0, 0.0).double()
-        projection += float(values @ torch.from_numpy(generator.uniform(-1, 1, len(values))))
-        squares += float(values @ values)
+    flat = tensor.detach().flatten()
+    stride = math.ceil(len(flat) / MAX_VALUES) | 1  # An even one would often stay in one column.
+    values = flat[::stride].contiguous().cpu().float().nan_to_num(0.0, 0.0, 0.0).double().numpy()
+    draws = np.random.RandomState(0).uniform(-1, 1, len(values))  # Its stream never changes.
     precision = torch.finfo(tensor.dtype).eps if tensor.is_floating_point() else 0.0
-    return projection, math.sqrt(squares), precision
+    return float(values @ draws), math.sqrt(values @ values), precision
 
 
 def _agree(before: Sequence[float], now: Checksum) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import math
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -32,7 +31,6 @@ from coterie.machine.compute.torch_device import (
 from coterie.machine.dependencies.libraries import loaded_libraries
 from coterie.machine.dependencies.torch_import import keep_freed_memory
 from coterie.machine.dependencies.torch_internals import has_gradient_hooks
-from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.signature import Signature
 from coterie.sync.fragments import is_large
 from coterie.tasks.base import (
@@ -127,6 +125,7 @@ class ModelLearner:
         self.setup = setup
         self.task = setup.task
         self._pins = pin_model(self.task, self.model) if frozen_of is None else {}
+        self.base_warnings: list[str] = []
         is_pretrained = isinstance(self.task, Supervised) and self.task.score_batch_size
         is_unlimited = is_pretrained and not own_limit_bytes()
         if is_unlimited and setup.device == "cpu" and device_free_bytes("cpu") > AMPLE_BYTES:
@@ -646,16 +645,15 @@ class ModelLearner:
 
         files = self._pins["processor_files"]
         if changed := [n for n, old in pins["processor_files"].items() if files.get(n, old) != old]:
-            print(
-                f"{WARNING_PREFIX}The base model has changed since the checkpoint, and differs in "
-                f"{', '.join(changed)}. Restore it, or start a new run.",
-                file=sys.stderr,
+            self.base_warnings.append(
+                "The base model has changed since the checkpoint, and differs in "
+                f"{', '.join(changed)}. Restore it, or start a new run."
             )
         # The initial values are compared first, because training itself may change such tensors.
         if (pinned := pins["unstored_weights"]) == self._pins["unstored_weights"]:
             return
         if warning := check_unstored(self.model, pinned, compute):
-            print(f"{WARNING_PREFIX}{warning}", file=sys.stderr)
+            self.base_warnings.append(warning)
 
 
 class _ScratchLearner(ModelLearner):
@@ -706,6 +704,7 @@ class Remarks:
         texts = list(task.remarks(self._learner.model)) if isinstance(task, RemarkingTask) else []
         texts += collector.remarks() if collector is not None else []
         texts += [*self._learner.batch_parts.warnings, self._precision_warning]
+        texts += self._learner.base_warnings
         if self._timed_agent and (starvation := self._learner.inputs.warning(self._timed_agent)):
             texts.append(starvation)
             self._timed_agent = ""

@@ -115,6 +115,7 @@ def test_stages_answer_as_the_whole_model(saved_run, name, monkeypatch):
     source = saved_run(name)
     outline = Outline.open(source)
     assert all(parameter.is_meta for parameter in outline.model.module.parameters())
+    assert len(outline.model.module._forward_pre_hooks) <= 1
     workers = []
     inputs = {"input": np.random.default_rng(0).random((5, 6), np.float32)}
     answered = asyncio.run(answer_in_stages(source, outline, workers, inputs))
