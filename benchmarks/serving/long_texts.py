@@ -6,6 +6,7 @@ the time in which Python's `json` and `csv`, or Arrow for Parquet, read the file
 
 from __future__ import annotations
 
+import asyncio
 import csv
 import importlib
 import json
@@ -27,7 +28,7 @@ from benchmarks.common.report import Results, Row, make_parser, print_table, pro
 from coterie import cli
 from coterie.serving.http.app import ServingApp
 from coterie.serving.loading.open import open_model
-from tests.support.asgi import answer_of
+from tests.support.asgi import ask
 
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 RERANKER = "cross-encoder/ms-marco-MiniLM-L6-v2"
@@ -48,11 +49,6 @@ COMMANDS = {
     "evaluate": (f"evaluate {CLASSIFIER} {{}} --label label", "text", 3),
     "train": ("train {} --label label --set until.steps=1", "text", 60),
     "finetune": (f"finetune {ENCODER} {{}} --label label --steps 1 --batch 2", "text", 60),
-    "chats": (
-        f"finetune {LANGUAGE_MODEL} {{}} --columns response=label --steps 1 --no-compare --batch 1",
-        "prompt",
-        20,
-    ),
 }
 ROUTES: dict[str, tuple[str, Callable[[list[str]], Any]]] = {
     "/v1/embeddings": (ENCODER, lambda texts: {"input": texts, "truncate_prompt_tokens": -1}),
@@ -117,19 +113,19 @@ def measure_command(name: str, suffix: str, unit: str) -> Row:
             plain_s = child_cpu_s(parse_plainly, path)
             times_s.append((child_cpu_s(run_command, arguments.format(path.name), folder), plain_s))
     extra_s, parsing_s = (long - short for short, long in zip(*times_s, strict=True))
-    progress(f"{name}, {suffix}: {extra_s:.2f} s more")
+    progress(f"{name}, {suffix}: {extra_s:.2f} s more, and {parsing_s:.2f} s for parsing")
     return {"case": f"{name}, {suffix}", "extra_s": extra_s, "parsing_s": parsing_s}
 
 
-def measure_route(route: str, num_runs: int) -> Iterator[Row]:
+def measure_route(route: str, num_runs: int, runner: asyncio.Runner) -> Iterator[Row]:
     name, body_of = ROUTES[route]
     model = open_model(name, device="cpu")
-    post = partial(answer_of, ServingApp(model), "POST", route.format(model.name))
+    post = partial(ask, ServingApp(model), "POST", route.format(model.name))
 
     def request_s(texts: list[str]) -> float:
         body = json.dumps(body_of(texts)).encode()
         start_s = time.process_time()
-        response = post(body)
+        response = runner.run(post(body))
         if response.status != 200:
             raise SystemExit(f"{route} responded with {response.status}: {response.body[:200]}")
         return time.process_time() - start_s
@@ -161,7 +157,8 @@ def main() -> None:
         for name in args.commands * args.runs:
             results.add(measure_command(name, suffix, unit) for suffix in args.formats)
         for route in args.routes:
-            results.add(measure_route(route, args.runs))
+            with asyncio.Runner() as runner:
+                results.add(measure_route(route, args.runs, runner))
     columns = ["extra_s", "parsing_s", "mixed_ratio"]
     print_table("CPU time of long texts", results.measured, "case", columns)
 
