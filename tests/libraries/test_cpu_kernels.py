@@ -392,6 +392,7 @@ def test_an_engine_finds_the_outliers_before_a_head(use_kernel, tmp_path):
     assert packed_matrix.packed_kernels(loaded.transformer.h) == {"int8"}
 
 
+@pytest.mark.long
 def test_shards_keep_their_head_and_layers_with_outliers_accurate(use_kernel, tmp_path):
     use_kernel("")
     _, model = saved("llama", tmp_path, **GROUPED | {"num_hidden_layers": 3})
