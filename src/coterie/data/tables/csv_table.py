@@ -25,6 +25,7 @@ from coterie.data.tables.cell_numbers import is_missing as is_missing
 from coterie.data.tables.cell_numbers import is_number as is_number
 from coterie.data.tables.cell_numbers import readings as readings
 from coterie.data.tables.column import Column, ColumnRows, Numbers
+from coterie.data.tables.csv_reader import LONG_CHARS, StrictReader
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
@@ -69,7 +70,7 @@ class Record:
     @property
     def is_empty(self) -> bool:
         """Whether all cells are blank."""
-        return not any(map(str.strip, self.cells))
+        return not any(map(str.lstrip, self.cells))
 
 
 @dataclass(frozen=True)
@@ -111,9 +112,7 @@ class CsvText:
     def records(self) -> Iterator[Record]:
         """Yield all records, and raise `JobError` for a quote that is not closed properly."""
         is_padded = self.is_padded()
-        reader = csv.reader(
-            self.lines, delimiter=self.separator, skipinitialspace=is_padded, strict=True
-        )
+        reader = StrictReader(self.lines, self.separator, is_padded)
         while (start := reader.line_num) < len(self.lines):
             try:
                 cells = next(reader)
@@ -121,6 +120,7 @@ class CsvText:
                 cells = self._split_loosely(start, reader.line_num, is_padded)
             last_line = reader.line_num - 1 + self.first_line
             yield Record(start + self.first_line, last_line, tuple(cells))
+        next(reader, None)  # This ends its generator, whose reference cycle would keep the lines.
 
     def joined_rows(self, records: Sequence[Record]) -> list[Record]:
         """Return the records that may be several rows between two stray quotes."""
@@ -166,7 +166,7 @@ class CsvText:
 
 
 def _split_lines(text: str) -> list[str]:
-    """Split at CR and LF. A `StringIO` needs four bytes for each character, so it comes second."""
+    """Split a text at CR and LF. `splitlines` saves memory, but also splits at other signs."""
     if not any(each in text for each in "\v\f\x1c\x1d\x1e\x85\u2028\u2029"):
         return text.splitlines(keepends=True)
     return io.StringIO(text, newline="").readlines()
@@ -634,6 +634,8 @@ def _usual(widths: Iterable[int]) -> int:
 
 
 def _normalize(name: str) -> str:
+    if len(name) > LONG_CHARS:  # The search for a header also meets long texts.
+        return name
     visible = name.replace("\ufeff", "").replace("\u200b", "")
     return unicodedata.normalize("NFKC", " ".join(visible.split()).casefold())
 
@@ -656,7 +658,7 @@ def find_totals(
     class_names = {name.strip().casefold() for name in classes}
     for index in filter(None, candidates):  # The first row has nothing to add up.
         row = rows[index]
-        place, label = next(((n, c.strip()) for n, c in enumerate(row) if c.strip()), (0, ""))
+        place, label = next(((n, c.strip()) for n, c in enumerate(row) if c.lstrip()), (0, ""))
         if place in text_columns or not names_total(label, class_names):
             continue
         is_bare = not any(cell.strip() for cell in row[place + 1 :]) and len(rows[0]) > 1
