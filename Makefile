@@ -38,7 +38,7 @@ LONG_CORE := 1 2 3 4 5 6 7 8
 LONG_LIBRARIES := 1 2 3 4
 ALL_PARTS := check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \
 	$(LONG_LIBRARIES:%=long-libraries-%) architectures trackers clients applications ray flower \
-	containers wine arm grpc kubernetes unity simulators oldest newest
+	containers wine arm grpc kubernetes slurm unity simulators oldest newest
 PARTS ?= $(ALL_PARTS)
 
 # Each suite also spends so many CPU seconds on costly tests. `CHOOSE=` leaves those out.
@@ -261,6 +261,11 @@ test-wine: libraries
 test-kubernetes: export PATH := $(abspath $(LIBRARIES))/bin:$(PATH)
 test-kubernetes: libraries
 	WARM_START=off tests/systems/kubernetes.sh test python $(PYTEST) tests/systems/test_kubernetes.py
+
+# Debian's Slurm with two nodes, in namespaces without a route out. This needs root.
+.PHONY: test-slurm
+test-slurm: libraries
+	tests/systems/slurm.sh env $(WITH_LIBRARIES) tests/systems/test_slurm.py
 
 # Python and the wheels for 64-bit ARM, under qemu-user.
 .PHONY: test-arm

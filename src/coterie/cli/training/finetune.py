@@ -333,6 +333,10 @@ def finetune(
             stack.enter_context(
                 inviting_before_job(options.listen, changed_keys, write_output, "language_model")
             )
+        if settings.label:
+            from coterie.data.tables.kept_tables import keeping_tables
+
+            stack.enter_context(keeping_tables())
         with rare_collections():
             path, prepared = write_job(model, data, written, runs, write_output, options.dry_run)
             gc.freeze()  # The next collection would scan all imported modules.
