@@ -29,6 +29,7 @@ jobs:
         exclude:
           - part: arm  # These need Debian's packages.
           - part: kubernetes
+          - part: slurm
     runs-on: ubuntu-latest
     timeout-minutes: 90  # The longest part needs about 45 minutes of one core.
     env:

@@ -46,7 +46,9 @@ class Cluster:
 def cluster(tmp_path, monkeypatch):
     process = SimpleNamespace(poll=lambda: None)
     monkeypatch.setenv("COTERIE_POOL", str(tmp_path))
-    monkeypatch.setattr(job_process, "start_process", lambda *_, **__: process)
+    monkeypatch.setattr(
+        "coterie.machine.processes.fork_client.start_process", lambda *_, **__: process
+    )
     monkeypatch.setattr(job_process, "settle", lambda queue, entry: None)
     monkeypatch.setattr(running_jobs, "_free_port", lambda host, port: port)
     return Cluster(tmp_path)
