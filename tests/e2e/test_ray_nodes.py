@@ -30,7 +30,6 @@ pytestmark = [
 ]
 HEAD, WORKER = "head", "worker"
 READS_SETTINGS = """
-rate = os.environ.get("LR", "default")
 extra = Path("extra.txt").read_text() if os.path.exists("extra.txt") else "default"
 Path(f"out/settings-{rank}.txt").write_text(f"{rate} {extra}")
 print("The token is", os.environ.get("TOKEN"))
@@ -152,9 +151,10 @@ def test_finetune_sends_its_samples_and_its_base_model(cluster, project):
 
 
 def test_a_script_gets_what_was_declared_or_stops(cluster, project):
-    with (project / "ddp.py").open("a") as script:
-        script.write(READS_SETTINGS)
+    script = project / "ddp.py"
+    script.write_text(f"import os\nrate = os.getenv('LR')\n{script.read_text()}{READS_SETTINGS}")
     words = ("coterie", "run", "--engine", "ray", "--ray-address", cluster.address)
+    words += ("--ranks=1", f"--set=engine.devices=[{cluster.bed.address_of(WORKER)}]")
     output = run(cluster, project, *words, "ddp.py", LR="0.01", fails=True)
     assert "read the variable LR" in output
     (project / "extra.txt").write_text("mine")
@@ -162,7 +162,7 @@ def test_a_script_gets_what_was_declared_or_stops(cluster, project):
     assert "looked for extra.txt" in output
     words += ("--env", "LR", "--secret", "TOKEN", "--input", "extra.txt")
     output = run(cluster, project, *words, "ddp.py", LR="0.01", TOKEN="s3cret-value")
-    assert [each.read_text() for each in project.glob("out/settings-*")] == ["0.01 mine"] * 2
+    assert [each.read_text() for each in project.glob("out/settings-*")] == ["0.01 mine"]
     assert "The token is ***" in output
     stored = (each for each in project.glob("runs/**/*") if each.is_file())
     assert not [each for each in stored if b"s3cret" in each.read_bytes()]
