@@ -6,9 +6,16 @@ import zipfile
 
 import pytest
 
-from coterie.serving.loading.source import Source
+from coterie.llm.generation.request import Request, Sampling
+from coterie.serving.loading.open import open_model
 from tests.containers.cluster import ROOT, coterie, exit_code, inspect, logs, run, wait_for
-from tests.containers.hub_model import cache_as_hub_model, generated_text, served_text
+from tests.containers.hub_model import (
+    NUM_TOKENS,
+    PROMPT,
+    cache_as_hub_model,
+    generated_text,
+    served_text,
+)
 from tests.support import cluster_workloads as workloads
 from tests.support.deployments import printed_steps
 
@@ -40,7 +47,9 @@ def test_a_language_model_is_served(cluster, tmp_path, monkeypatch, kind):
     elif kind == "gguf":
         with zipfile.ZipFile(ROOT / "tests/libraries/gguf_families.zip") as archive:
             source = archive.extract("llama.gguf")
-        expected = generated_text(Source.find(source).path)
+        model = open_model(source, device="cpu")
+        greedy = Request(model.tokenize(PROMPT), Sampling(temperature=0), NUM_TOKENS)
+        (expected,) = model.engine.generate([greedy])
     else:
         coterie("train", "chats.yaml", f"--set=task.model={base}")
         coterie("export", "chats", "--to=huggingface", "--out=adapter")
