@@ -20,7 +20,6 @@ import psutil
 import pytest
 import yaml
 
-from coterie import __version__
 from coterie.deploy.check.report import check_folder
 from coterie.deploy.needs import MIB, parse_quantity
 from tests.containers.cluster import ask, events, run
@@ -66,7 +65,6 @@ class Namespace:
     def apply(self, source, *options, cores="1"):
         """Deploy a job, with another CPU request for each agent or server."""
         out = self.folder / ("serve" if "--serve" in options else "train")
-        options += (f"--image=localhost/coterie:{__version__}",)
         done = run_deploy("kubernetes", source, "--out", out, "--memory=1Gi", "--force", *options)
         assert done.exit_code == 0, done.output
         file = out / ("server.yaml" if "--serve" in options else "agents.yaml")
@@ -286,8 +284,8 @@ def test_a_hub_model_is_served_on_both_nodes(kubectl, project, tmp_path, monkeyp
 
 
 def test_tolerations_selectors_and_secrets_take_effect(kubectl, project):
-    script = project / "ddp.py"
-    script.write_text(f"{script.read_text()}\nassert os.environ['LR'] == '0.01'\n")
+    (script := project / "scripts/ddp.py").parent.mkdir()  # It imports from the working folder.
+    script.write_text(f"{(project / 'ddp.py').read_text()}\nassert os.environ['LR'] == '0.01'\n")
     kubectl("create", "secret", "generic", "settings", "--from-literal=LR=0.01")
     options = (
         "--memory=1Gi",
@@ -307,6 +305,7 @@ def test_tolerations_selectors_and_secrets_take_effect(kubectl, project):
         assert kubectl.wait_for_end("ddp") == "Complete"
         assert {pod["spec"]["nodeName"] for pod in kubectl.get("pods")["items"]} == {"node2"}
         kubectl.follow(fetch)
+        assert (kubectl.folder / "out/results/ddp-files/out/rank-0.txt").is_file()
     finally:
         kubectl("taint", "node", "node2", "team-")
 

@@ -122,14 +122,15 @@ OPTION_SECTIONS = {
     },
     "deploy kubernetes": {
         EVERYDAY: "out agents gpu serve name namespace using set force",
-        "Resources": "memory cpus priority-class storage-class shared-volume",
-        "Code and data": "image pull-secret code data store-secret",
+        "Resources": "memory cpus checkpoint-size storage-class shared-volume",
+        "Scheduling": "wait toleration node-selector priority-class",
+        "Code and data": "image pull-secret code data store-secret secret",
         "Serving": "replicas max-replicas scale-on-requests grpc weights step model use",
         "KubeRay and KubeEdge": "keep-cluster address guest-data",
     },
     "deploy slurm": {
         EVERYDAY: "nodes gpus minutes out set force",
-        "Resources": "memory cpus sbatch",
+        "Resources": "memory cpus checkpoint-size sbatch",
     },
 }
 

@@ -139,8 +139,8 @@ def useful_cores(seconds_on: Callable[[int], float], max_cores: int) -> int:
 def _learners(job: Job) -> Iterator[ModelLearner]:
     if job.task is None or job.optimizer is None:
         raise JobError(
-            "The memory of a script is taken from an earlier run, and none has recorded it. Run "
-            "the script on two agents first, with --device cpu if it has real ranks."
+            "The memory of a script is taken from a run with the same code and arguments, and none "
+            "has recorded it. Run it on two agents first, with --device cpu if it has real ranks."
         )
     if not isinstance(job.task, SeparateSpec):
         yield ModelLearner(setup_for_task(job, job.name, job.task, job.optimizer, "cpu"))

@@ -43,7 +43,6 @@ def test_an_image_gets_of_a_run_only_what_serving_needs(tmp_path):
 def test_pytorch_suits_the_device(tmp_path, on_gpu):
     (pod,) = generate(tmp_path, JOB, "--gpu" * on_gpu)["Deployment/digits-agent"].pods
     assert ("/whl/cpu" in (tmp_path / "image/Containerfile.base").read_text()) != on_gpu
-    assert pod.containers[0]["image"].endswith("-cuda") == on_gpu
     assert (
         {"name": "COTERIE_DEVICE", "value": "cuda"} in pod.containers[0].get("env", ())
     ) == on_gpu

@@ -6,7 +6,7 @@ import pytest
     [
         ("training", ["digits_task.py", "loaded on every node", "scale deployment/digits-agent"]),
         ("training-store", ["Secret registry", "claim home", "s3://sets/digits", "Secret store"]),
-        ("script", ["relative paths start there", "/runs/04_own_loop-files"]),
+        ("script", ["/runs/04_own_loop-files"]),
         ("serving", ["--build-context=weights=", "metrics-server", "prometheus-adapter"]),
         ("edge-training", ["coterie/guest=north", "192.0.2.7:30700"]),
     ],

@@ -98,3 +98,15 @@ def test_the_files_that_pods_lack_are_named(tmp_path):
         generate(tmp_path / "out", script_with(tmp_path, ""))
         text = (tmp_path / "out/README.md").read_text()
         assert "Warning: the pods do not get data, nets/sizes.json, orders.yaml." in text
+
+
+def test_a_script_in_a_subfolder_keeps_the_working_folder(tmp_path, monkeypatch):
+    table_job(tmp_path, {"scripts/a.py": b"import lib", "lib.py": b"", "conf/b.yaml": b""})
+    monkeypatch.chdir(tmp_path)
+    objects = generate(out := tmp_path / "out", "scripts/a.py")
+    assert objects["ConfigMap/a-code"].get("data").keys() == {"scripts.a.py", "lib.py"}
+    assert "root: /app/scripts\n" in objects["ConfigMap/a-job"].get("data")["job.yaml"]
+    done = run_deploy("kubernetes", "scripts/a.py", "--out=out", "--memory=1Gi", "conf/b.yaml")
+    assert (done.exit_code, "--code image" in done.output) == (2, True)
+    generate(out, "scripts/a.py", "--code image -- --config conf/b.yaml")
+    assert '"/app/conf/"' in (out / "image/Containerfile").read_text()

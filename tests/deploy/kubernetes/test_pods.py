@@ -39,11 +39,13 @@ def test_all_pods_are_placed_and_only_the_users_code_gets_secrets(tmp_path, opti
 
 
 @pytest.mark.parametrize("code", ["files", "image", "volume:home/src", "s3://team/src"])
-def test_a_script_can_write_into_its_folder(tmp_path, code):
+def test_a_script_can_write_into_its_folder(tmp_path, monkeypatch, code):
+    monkeypatch.chdir(tmp_path)
     options = f"--name a --code {code} --data volume:home/data"
     objects = generate(tmp_path, ROOT / "examples/04_own_loop.py", options)
     assert not any(check_together([*objects.values()], program()))
     mounts = objects["Deployment/a-agent"].pods[0].containers[-1]["volumeMounts"]
     assert [each.get("readOnly") for each in mounts if each["mountPath"] == "/app"] == [None]
     folder = objects["Job/a-coordinator"].pods[0].containers[-1]["workingDir"]
-    assert f"kubectl cp a-fetch:{folder} " in (tmp_path / "README.md").read_text()
+    assert folder.startswith("/runs/")
+    assert "kubectl cp a-fetch:/runs results" in (tmp_path / "README.md").read_text()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import posixpath
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -86,7 +86,18 @@ def write_deployment(
     sources = read_modules(Path(root), [options.model.partition(":")[0]] * bool(options.model))
     sources |= read_sources(job.model_copy(update={"root": root})) if job else {}
     data: dict[str, bytes] = {}
-    if isinstance(work, Training) and options.code == "files":
+    if isinstance(work, Training) and work.job.script:
+        project = _project_folder(Path(root), options)
+        inner = Path(root).relative_to(project).as_posix()
+        sources = {posixpath.normpath(f"{inner}/{name}"): text for name, text in sources.items()}
+        # A script can also import from the working folder.
+        sources |= read_modules(project, [n.removesuffix(".py").replace("/", ".") for n in sources])
+        if options.code == "files":
+            _check_arguments(work.job, project, sources)
+        in_pod = posixpath.normpath(f"{CODE}/{inner}")
+        work = replace(work, root=in_pod, starts_elsewhere=project != Path.cwd().resolve())
+        root = str(project)
+    elif isinstance(work, Training) and options.code == "files":
         try:
             data = _read_data(work.job)
         except _DataDoesNotFitError as error:
@@ -100,7 +111,7 @@ def write_deployment(
         known = [Path(source), out, options.runs, *(Path(root, n) for n in (*sources, *data))]
         work = replace(work, lacking_files=other_files(Path(root), known))
     name = to_name(options.name or name) + "-serve" * isinstance(work, Serving)
-    image_name = options.image or f"localhost/{name}:{__version__}{'-cuda' if options.gpu else ''}"
+    image_name = options.image or f"localhost/{name if contexts else 'coterie'}:{__version__}"
     settings = _settings(replace(options, name=name, image=image_name), {**sources, **data}, needs)
     environment = find_environment(job, Path(root), sources, extras, options.gpu)
     image = Image(f"localhost/{name}-base:{__version__}", environment, contexts)
@@ -150,8 +161,7 @@ def _training(job: Job, options: KubernetesOptions) -> Training:
             raise JobError(unsupported("agents/kubeedge"))
         awaited = Choice(options.wait, "as given") if options.wait else None
         plan = options.plan(job, count_agents(job, options.agents), options.gpu, awaited)
-        is_elsewhere = job.script is not None and not Path.cwd().samefile(job.root)
-        return training(plan, keep_cluster=options.keep_cluster, starts_elsewhere=is_elsewhere)
+        return training(plan, keep_cluster=options.keep_cluster)
     if options.using == "kuberay":
         raise JobError(unsupported("federation/cluster"))
     if options.address:
@@ -164,6 +174,26 @@ def _training(job: Job, options: KubernetesOptions) -> Training:
         guest_job=Terms.of(job).job_at(job.root),
         guest_data=options.guest_data or Training.guest_data,
     )
+
+
+def _project_folder(root: Path, options: KubernetesOptions) -> Path:
+    """Return the working folder if it is the project of a script in `root`, and else `root`."""
+    folder = Path.cwd().resolve()
+    # A home folder also holds other projects, and a volume or a store has the script's own folder.
+    is_project = folder in root.parents and not Path.home().resolve().is_relative_to(folder)
+    return folder if is_project and options.code in ("files", "image") else root
+
+
+def _check_arguments(job: Job, project: Path, sources: Collection[str]) -> None:
+    """Raise JobError if a script's argument names a file that its ConfigMap would lack."""
+    for word in job.script.args if job.script else ():
+        path = Path(word.rpartition("=")[2])
+        is_inside = not path.anchor and ".." not in path.parts
+        if is_inside and path.as_posix() not in sources and os.path.isfile(project / path):
+            raise JobError(
+                f"The script's arguments name {path}, but by default the pods get only Python "
+                "files. Pass --code image to include your folder."
+            )
 
 
 def _read_data(job: Job) -> dict[str, bytes]:

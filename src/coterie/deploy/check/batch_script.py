@@ -105,5 +105,5 @@ def _count_gpus(resources: str) -> int:
 
 def _memory_mib(text: str) -> int:
     if not (found := re.fullmatch(r"(\d+)([KMGT]?)B?", text.upper())):
-        raise JobError(f"--mem={text} in the batch script is not a size. Write it like 4G.")
+        raise JobError(f"The batch script's memory {text} is not a size. Write it like 4G.")
     return int(int(found[1]) * MIB_PER_UNIT[found[2]])

@@ -110,7 +110,10 @@ def instructions(settings: Settings, work: Training | Serving, image: Image) -> 
     lines += ["", "Run all commands in the folder of the manifests."]
     build = f"Build the image, which replaces any earlier {settings.image}"
     if not image.contexts:
-        build += ". Skip this step if that already has Coterie and those packages"
+        build += (
+            ". Skip this step if that already has those packages, and choose another --image if "
+            "other deployments use it"
+        )
     steps = {
         build: _build_commands(settings, image),
         "Check and apply the manifests": ["coterie deploy check .", "kubectl apply -k .", *uses],
@@ -187,7 +190,8 @@ def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
     yield from training.plan.describe()
     yield (
         f"Run folder: {at.RUNS}/{training.job.name} on the claim {runs_claim(settings.name)}. A "
-        "restarted coordinator resumes from it. `kubectl delete -k` also deletes it."
+        "restarted coordinator resumes from it, so a new experiment needs --set name=NAME. "
+        "`kubectl delete -k` also deletes the claim."
     )
     if training.files_folder:
         yield (
@@ -201,8 +205,8 @@ def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
         )
     if training.starts_elsewhere:
         yield (
-            f"Warning: the pods get only {training.job.root}, and relative paths start there "
-            "instead of in your current folder. Move the script if it needs files outside that."
+            f"Warning: in the pods, relative paths start in the copy of {training.job.root}, and "
+            "not in your current folder."
         )
     if training.lacking_files:
         yield (
@@ -268,9 +272,7 @@ def _fetch_commands(settings: Settings, training: Training, kubectl: str) -> Ite
         yield f"{kubectl} scale deployment/{name}-agent --replicas 0"
     yield f"{kubectl} apply -f {FETCH_FILE}"
     yield f"{kubectl} wait {START_TIMEOUT} --for=condition=Ready pod/{name}-fetch"
-    for folder in filter(None, (f"{at.RUNS}/{training.job.name}", training.files_folder)):
-        target = f"{RESULTS_FOLDER}/{posixpath.basename(folder)}"
-        yield f"{kubectl} cp {shlex.join([f'{name}-fetch:{folder}', target])}"
+    yield f"{kubectl} cp {name}-fetch:{at.RUNS} {RESULTS_FOLDER}"
     yield f"{kubectl} delete -f {FETCH_FILE}"
 
 

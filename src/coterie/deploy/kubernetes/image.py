@@ -104,7 +104,7 @@ class Image:
         copies = [line for each in self.contexts for line in _copy_lines(each)]
         return {
             BASE_FILE: base,
-            "Containerfile": "".join([f"ARG BASE={self.base}\n", "FROM ${BASE}\n", *copies]),
+            "Containerfile": "".join(["ARG BASE=coterie\n", "FROM ${BASE}\n", *copies]),
             "requirements.txt": "".join(f"{line}\n" for line in self.environment.requirements),
             "pyproject.toml": PROJECT.format(version=coterie.__version__),
             **{name: text for each in self.contexts for name, text in each.rewritten.items()},
@@ -120,6 +120,7 @@ class Image:
             folders[context.name] = context.folder
             folders |= {name: path for path, name in _linked_folders(context).items()}
         options = [f"--build-context={name}={path}" for name, path in folders.items()]
+        options.append(f"--build-arg=BASE={self.base}")
         yield shlex.join(["podman", "build", *options, "-t", tag, folder])
 
 

@@ -49,7 +49,8 @@ class Training:
     guest_job: Job | None = None  # the part of the job that a federation's guests receive
     guest_data: str = "/var/lib/coterie/data/data.yaml"  # on each edge node
     data_problem: str = ""  # why the pods do not get the job's data
-    starts_elsewhere: bool = False  # whether a local run would work outside the script's folder
+    root: str = at.CODE  # The pods work in CODE, but a script may lie in a folder below it.
+    starts_elsewhere: bool = False  # whether CODE is not the user's working folder
     lacking_files: Sequence[str] = ()  # those beside the code, which the pods do not get
 
     @property
@@ -74,7 +75,7 @@ def training_objects(
         **run_objects(settings, training),
         "network": [_service(settings, training.address), policy],
         "coordinator": [_coordinator(settings, training)],
-        "agents": [] if has_guests else [_agents(settings, training.plan)],
+        "agents": [] if has_guests else [_agents(settings, training.plan, training.root)],
     }
 
 
@@ -137,7 +138,7 @@ def fetch_pod(settings: Settings) -> Fields:
 
 
 def _job_files(settings: Settings, training: Training) -> dict[str, str]:
-    return {"job.yaml": training.plan.job_text(at.CODE, on_ray=settings.using == "kuberay")}
+    return {"job.yaml": training.plan.job_text(training.root, on_ray=settings.using == "kuberay")}
 
 
 def _runs_mount(settings: Settings) -> mounts.Mount:
@@ -192,10 +193,10 @@ def _coordinator(settings: Settings, training: Training) -> Fields:
     return objects.make_object(settings, "Job", "coordinator", spec=spec)
 
 
-def _agents(settings: Settings, plan: Plan) -> Fields:
+def _agents(settings: Settings, plan: Plan, root: str) -> Fields:
     args = [
         *("join", f"{settings.name}:{at.COORDINATOR_PORT}", "--key", f"{at.KEYS}/join.key"),
-        *("--root", at.CODE, "--threads", settings.needs.cores, "--wait"),
+        *("--root", root, "--threads", settings.needs.cores, "--wait"),
         *("--allow", "*"),  # as for all agents that a run's owner starts
     ]
     if plan.limit_bytes:

@@ -28,7 +28,8 @@ def pin_script_mode(job: Job, meta: Mapping[str, Any]) -> Job:
         if mode == "real-ranks" and ranks != stored["ranks"]:
             raise JobError(
                 f"This run has the state of {stored['ranks']} ranks, and cannot be resumed with "
-                f"{ranks}. Remove --ranks, or start a new run. The number of agents may change."
+                f"{ranks}. Remove --ranks, or start a new run. The number of agents may change. "
+                f"For `coterie deploy`, pass --set ranks={stored['ranks']}."
             )
     if not suits_real_ranks(job.strategy):
         if mode == "real-ranks":
