@@ -11,6 +11,7 @@ from coterie.coordinator.files.offer import RunOffer
 from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.planner.cost.goodput import fit_device
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.signature import Signature
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised
@@ -526,3 +527,13 @@ def test_exceptions_of_guests_cost_the_guests_only(harness):
         h.kill(guest)
     h.run_to_end()
     assert h.run.failure == ""
+
+
+@pytest.mark.parametrize(("projection", "num_warnings"), [(1.000001, 0), (2.0, 1)])
+def test_an_agent_with_other_base_weights_is_named(harness, projection, num_warnings):
+    h = harness(2)
+    for name, value in (("a", 1.0), ("b", projection)):
+        h.send_hello(name)
+        signature = Signature(unstored_weights={"base.weight": (value, 3.0, 0.0)})
+        h.send(name, h.task_ready().model_copy(update={"signature": signature}))
+    assert sum("base.weight on b" in e["text"] for e in h.events_of("warning")) == num_warnings

@@ -261,16 +261,17 @@ def test_a_list_of_prompts_is_divided_but_a_chat_is_not(read):
         read("a.json", model=model)
 
 
-def test_a_bad_cell_of_a_sheet_costs_one_row(read):
+@pytest.mark.parametrize(("cell", "place"), [("#DIV/0!", "row 9"), ("=A3", "cell C9")])
+def test_a_bad_cell_of_a_sheet_costs_one_row(read, cell, place):
     book = pytest.importorskip("openpyxl").Workbook()
-    rows = [[n, "two\nlines", "#DIV/0!" if n == 5 else n + 0.125] for n in range(8)]
+    rows = [[n, "two\nlines", cell if n == 5 else n + 0.125] for n in range(8)]
     for row in (["Sizes"], ["id", "note", "size"], *rows[:2], [], *rows[2:]):
         book.active.append(row)
     book.save("a.xlsx")
     model = ModelInfo("model", ((TensorSpec("input", "FP32", (-1, 1)),),), ("output",), ("size",))
     spool = read("a.xlsx", model=model, ids="id")
     assert np.ravel(texts_of(spool)).tolist() == [n + 0.125 for n in range(8) if n != 5]
-    assert "row 9" in spool.errors[5]
+    assert place in spool.errors[5]
     assert [*map(int, spool.labels(0, 8)[ID])] == [*range(8)]
 
 

@@ -1,5 +1,6 @@
 """A pool on an imitated Ray cluster, whose jobs have no processes."""
 
+from contextlib import chdir
 from types import SimpleNamespace
 
 import pytest
@@ -104,3 +105,12 @@ def test_what_cannot_work_on_ray_is_refused(cluster, words, remedy):
         cluster.queue.set_fact("engine", "ray")
         result = CliRunner().invoke(app, words.split())
     assert (result.exit_code, remedy in result.output) == (2, True)
+
+
+def test_submit_says_that_ray_does_not_wait_for_background_processes(cluster, tmp_path):
+    (project := tmp_path / "project").mkdir()
+    (project / "train.py").write_text("pass")
+    with as_only_pool(cluster.queue), chdir(project):
+        cluster.queue.set_fact("engine", "ray")
+        result = CliRunner().invoke(app, ["submit", "run", "train.py"])
+    assert "does not wait for" in result.output, result.output

@@ -108,3 +108,14 @@ def test_a_run_neither_opens_nor_resumes_with_another_base():
         train({"steps": 3}, resume=folder)
     with pytest.raises(CheckpointError, match=r"parts\.0\.base\.weight"):
         coterie.load(folder, model=InList)
+
+
+def test_a_federation_does_not_resume_with_another_base():
+    data = torch.utils.data.TensorDataset(torch.randn(32, 4), torch.arange(32) % 2)
+    task = coterie.Supervised("run", InList, data, data)
+    federate = partial(coterie.federate, task, torch.optim.SGD, 2, guests=2, show=bool)
+    folder = federate({"rounds": 1}).folder
+    federate({"rounds": 2}, resume=folder)
+    replace_base()
+    with pytest.raises(CoterieError, match=r"parts\.0\.base\.weight"):
+        federate({"rounds": 3}, resume=folder)

@@ -2,15 +2,18 @@
 
 import json
 import os
+import shutil
+import socket
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
 
 from coterie.machine.files.written_paths import listen_for_writes
 from coterie.runs.folder.written_files import stamp_of
-from coterie.workspaces import messages
+from coterie.workspaces import messages, stored_records
 from coterie.workspaces.observer import Observer
 from tests.support.started_job import Started, project, submit, write  # noqa: F401
 
@@ -100,7 +103,7 @@ def test_what_any_program_misses_is_named(words, name):
 @pytest.mark.long
 def test_the_end_of_a_child_does_not_make_a_file_seem_missing(shell):
     checks = "test -f train.py; " * 20
-    script = f"trap true EXIT; for i in $(seq 300); do true & {checks} done; wait"
+    script = f"trap true EXIT TERM; for i in $(seq 300); do true & {checks} done; wait"
     run(job := Started(submit()), shell, "-ec", script)
     assert not job.end()
 
@@ -174,3 +177,80 @@ def test_a_failed_job_goes_home_only_if_that_has_what_it_missed(findings, is_rep
     job.enter()
     job.report(**findings)
     assert job.host.may_have_lacked(job.host.visitors["v"]) == is_repeated
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", ["TERM", "INT"])
+def test_a_native_call_that_another_process_has_interrupted_is_named(name):
+    code = f"""if True:
+        import ctypes, signal, subprocess
+        access = ctypes.CDLL(None).access
+        signal.signal(signal.SIG{name}, lambda *_: None)
+        sender = subprocess.Popen("while kill -{name} $PPID; do sleep 0.01; done", shell=True)
+        while access(b"train.py", 0) == 0:
+            pass
+        sender.kill()
+        sender.wait()
+        open("result", "w")
+    """
+    run(job := Started(submit()), *python(code))
+    assert "A signal has interrupted a file access" in job.end()
+
+
+@pytest.mark.parametrize("name", [".myconfig", ".config/app/a", ".bashrc", ".cache/a", ".config"])
+def test_a_hidden_file_in_the_home_folder_is_named_unless_each_machine_has_its_own(
+    tmp_path, monkeypatch, name
+):
+    for variable in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(variable, str(tmp_path / "home"))
+    write(tmp_path / "home", {name: "1"})
+    job = Started(submit(inputs=["."]))
+    job.enter()
+    job.report(absent_outside=[f"~/{name}"])
+    assert (f"~/{name} on laptop" in job.end()) == (name in (".myconfig", ".config/app/a"))
+
+
+@pytest.mark.parametrize(("num_files", "is_shared"), [(101, False), (101, True), (100, False)])
+def test_a_folder_with_more_reads_than_are_compared_is_named(
+    tmp_path, monkeypatch, num_files, is_shared
+):
+    monkeypatch.setattr("coterie.workspaces.observer.CLOCK_ERROR_NS", -(10**9))
+    write(data := tmp_path / "data", dict.fromkeys(map(str, range(num_files)), ""))
+    job = Started(submit(inputs=["."]))
+    job.enter()
+    (state := tmp_path / "store/state").mkdir(parents=True)
+    observer = Observer(state, job.remote.path, False)
+    (state / "observed").write_text("".join(f"o{path}\0" for path in data.iterdir()))
+    findings = observer.summary(())
+    if not is_shared:
+        shutil.copytree(data.rename(tmp_path / "other"), data)
+    job.report(**dict(findings))
+    told = job.end()
+    assert "only the first" in told if num_files > 100 and not is_shared else not told, told
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(not hasattr(socket, "AF_UNIX"), reason="Windows has no such sockets.")
+@pytest.mark.parametrize(
+    ("name", "has_filter"), [("docker.sock", True), ("docker.sock", False), ("own.sock", True)]
+)
+def test_work_that_a_service_does_for_the_job_is_named(name, has_filter):
+    with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as server:
+        server.bind(path := f"{folder}/{name}")
+        server.listen()
+        code = f"import socket; socket.socket(socket.AF_UNIX).connect({path!r})"
+        option = "-Sc" if has_filter else "-c"  # Without `site`, only the filter sees the call.
+        run(job := Started(submit()), sys.executable, option, code, has_filter=has_filter)
+    told = job.end()
+    assert f"service at {path}" in told if name == "docker.sock" else not told, told
+
+
+@pytest.mark.parametrize("has_digests", [True, False])
+@pytest.mark.parametrize("limit", ["MAX_CHECKED_FILES", "MAX_PREFIX_BYTES", "MAX_SEARCHED_BYTES"])
+def test_a_list_of_checksums_beyond_a_limit_is_named(monkeypatch, limit, has_digests):
+    monkeypatch.setattr(stored_records, limit, 1000 if limit == "MAX_PREFIX_BYTES" else 0)
+    job = Started(submit())
+    line = f"{'a1' * 16}  a.wav\n" if has_digests else "loss 0.25\n"
+    write(job.folder, {"list.txt": f"{job.folder}/a.wav", "sums": line * 1000})
+    told = job.end()
+    assert "checksums in sums" in told if has_digests else not told, told

@@ -17,6 +17,8 @@ from coterie.leases import check_batch
 from coterie.machine.dependencies.libraries import library_warning
 from coterie.runs.checkpoints.checkpoint import changed_order_warning
 from coterie.runs.log import events
+from coterie.runs.log.event_text import join_some
+from coterie.runs.signature import changed_tensors
 from coterie.transport.control import messages
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.encoding import BadMessage
@@ -48,6 +50,11 @@ DATA_MISMATCH = (
 CHANGED_DATA_WARNING = (
     "The training data differs from that of the checkpoint: {difference}. If the script splits its "
     "data at random, samples that were held out may now be trained. Give that split a fixed seed."
+)
+OTHER_BASE_WARNING = (
+    "The values of {tensors} on {name} differ from those on {other}. Agents do not exchange them, "
+    "because they are not in the model's `state_dict`. If they belong to a frozen base model, copy "
+    "the same one to every machine and start a new run."
 )
 QUERY_INTERVAL_S = 1.0
 MAX_COMPARED_AGENTS = 8  # Later agents have been compared with these first ones too.
@@ -127,6 +134,7 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
         _adopt_task(run, ready)
         if ready.has_gradient_hooks and run.job.exact and run.job.script is None:
             run.outbox.log(events.RunWarning(text=GRADIENT_HOOK_WARNING))
+    _compare_base_weights(run, name, ready)
     member = membership.members[name]
     member.ready = ready
     membership.num_retries_left[name] = NUM_RETRIES
@@ -141,6 +149,14 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
     if run.has_begun and is_same_machine and name in membership.known_devices:
         member.device = membership.known_devices[name]  # later reports refine this estimate
         member.granted_cores = membership.known_grants.get(name)
+
+
+def _compare_base_weights(run: Run, name: str, ready: messages.TaskReady) -> None:
+    own = ready.signature.unstored_weights
+    for other, first in islice(_first_ready(run).items(), 1):
+        if tensors := join_some(changed_tensors(first.signature.unstored_weights, own), ", "):
+            text = OTHER_BASE_WARNING.format(tensors=tensors, name=name, other=other)
+            run.outbox.log(events.RunWarning(text=text))
 
 
 def _first_ready(run: Run) -> dict[str, messages.TaskReady]:

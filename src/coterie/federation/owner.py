@@ -36,6 +36,7 @@ from coterie.tasks.building.references import instantiate
 from coterie.tasks.building.table_task import read_dataset
 from coterie.tasks.datasets.data_signature import INPUT, describe_data, pin_model
 from coterie.tasks.datasets.samples import MapStyle
+from coterie.tasks.unstored_weights import check_resumed
 from coterie.training.record_privacy import batch_dependence_warning
 
 
@@ -90,6 +91,7 @@ class OwnerAgent:
         self.trainer = LocalTrainer(job, task, optimizer)
         is_pinned = isinstance(job.task, LanguageModelSpec)
         self.pins = {} if is_pinned else pin_model(task, self.trainer.model)
+        self._base_warnings: list[str] = []
         self.settings = self.trainer.settings
         self.layout = self.trainer.values.layout
         self.personal = self.trainer.first_personal
@@ -142,10 +144,21 @@ class OwnerAgent:
         }
         return terms.model_copy(update=known)
 
+    def check_base_model(self, pins: Any) -> None:
+        """Compare what the user's code has loaded with the pins of a checkpoint, if it has any."""
+        model = self.trainer.model
+
+        def compute() -> None:
+            with self._holding(self.trainer.weights()):  # A forward pass may change buffers.
+                self.task.loss(model, self.task.fetch([0, 0]))
+
+        if pins and self.pins:
+            self._base_warnings = check_resumed(model, pins, self.pins, compute)
+
     def warnings(self) -> list[str]:
-        """Return warnings about the privacy settings, before any budget is spent."""
+        """Return warnings about the base model and privacy, before any budget is spent."""
         job = self.job
-        texts = [guest_noise_warning(job, self.layout.size)]
+        texts = [*self._base_warnings, guest_noise_warning(job, self.layout.size)]
         if self.settings.scored_by == "guests" and not sent_scores(job):
             texts.append(
                 "Guests send no scores under these terms, so this run is not evaluated. Give the "

@@ -357,6 +357,7 @@ class FederatedRun:
             "algorithm": owner.settings.algorithm,
             "layout": checkpoint.describe_layout(owner.layout.whole),
             "frozen": owner.trainer.frozen,
+            "pins": owner.pins,
             "job": job,
             "privacy": job["privacy"],
             "ledger": ledger and ledger.as_json(),
@@ -389,6 +390,7 @@ def _starting_point(
             f"The model's frozen weights or buffers have changed since {saved.folder} was saved: "
             f"{names}. Restore them and the job's `seed`, or start a new run."
         )
+    owner.check_base_model(saved.meta.get("pins"))
     state = FederationState.from_bytes(saved.files[STATE_FILE])
     return state, unpack_state(saved.files[PARTIES_FILE])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from contextlib import suppress
 from pathlib import Path
 
@@ -34,6 +35,11 @@ from coterie.workspaces.plan import Plan, place_in
 from coterie.workspaces.tree import JOB_MARK, path_of
 
 POOL_KEYS = ("agents", "listen", "keys_folder", "share_data", "engine")
+
+DOUBTFUL_RESULT = re.compile(
+    r"a failure or a resume|may be incomplete, because|^A rank may have missed"
+    r"| was lost (at about|after it had saved)|not in the model's `state_dict`"
+)
 
 
 def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple[int, str]:
@@ -85,10 +91,10 @@ def _run_folder(entry: Entry) -> Path:
 
 
 def _verdict(job: Job, folder: Path) -> str:
-    """Return the conclusion with which a fine-tuning ends, or what a resumed script has lost."""
+    """Return the conclusion with which a fine-tuning ends, or what a script may have lost."""
     if job.script is not None:
         texts = (e["text"] for e in StoredEvents(folder / EVENTS_FILE) if e["kind"] == "warning")
-        return " ".join(dict.fromkeys(text for text in texts if "a failure or a resume" in text))
+        return " ".join(dict.fromkeys(text for text in texts if DOUBTFUL_RESULT.search(text)))
     lines: list[str] = []
     if isinstance(job.task, LanguageModelSpec):
         show_logged_comparison(job, lambda _, more: lines.extend(more), folder)

@@ -6,7 +6,8 @@ Remote agents report it too, so it contains only plain values and never names co
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -19,6 +20,7 @@ SIGNATURE_EVENT = "signature"
 MAX_NAMES = 10_000  # further class or column names are left out
 MAX_NAME_CHARS = 200
 MAX_UNSTORED = 1000
+TOLERANCE = 1e-4  # of a checksum, relative to the norm of its tensor
 
 Name = Annotated[str, Field(max_length=MAX_NAME_CHARS)]
 Names = Annotated[tuple[Name, ...], Field(max_length=MAX_NAMES)]
@@ -63,6 +65,17 @@ class Signature(_Part):
         """Keep the digest of a federation's terms as it was in earlier releases."""
         pins = ("processor_files", "unstored_weights")
         return {key: each for key, each in dump(self).items() if each or key not in pins}
+
+
+def checksums_agree(before: Sequence[float], now: Sequence[float]) -> bool:
+    """Return whether two tensors differ by no more than rounding."""
+    rounding = max(before[2], now[2]) if before[2] != now[2] else 0.0
+    return math.dist(before[:2], now[:2]) <= max(TOLERANCE, rounding) * before[1]
+
+
+def changed_tensors(before: Mapping[str, Checksum], now: Mapping[str, Checksum]) -> list[str]:
+    """Return the names that have a different checksum in the two mappings."""
+    return [name for name, old in before.items() if not checksums_agree(old, now.get(name, old))]
 
 
 def read_signature(run: Path, task: str = "") -> Signature | None:

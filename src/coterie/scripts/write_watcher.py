@@ -345,9 +345,13 @@ class WriteWatcher:
 
     def _check(self, original: Any, /, *args: Any, **options: Any) -> Any:
         result = original(*args, **options)
-        if args and self.uses and (not result or self.uses.has_missed):
-            _on_event(self._on_check, args[0])
+        if args and self.uses:
+            _on_event(self._on_seen if result else self._on_check, args[0])
         return result
+
+    def _on_seen(self, path: object) -> None:
+        if self.uses and self._pid == os.getpid():
+            self.uses.note_seen(self._name_inside(path))
 
     def _on_check(self, path: object) -> None:
         if self.uses and self._pid == os.getpid():
@@ -592,6 +596,8 @@ class WriteWatcher:
 
     def _forget(self, path: str, target: str | None) -> None:
         """Drop the records at a path, which is renamed to `target`, or deleted if that is empty."""
+        if self.uses and (name := self.name_of(path)):
+            self.uses.note_deleted(name, _is_folder(path))
         for each in _files_at(path):
             self._created.pop(each, None)
             if name := self.name_of(each):

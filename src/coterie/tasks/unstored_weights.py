@@ -21,14 +21,28 @@ from coterie.errors import CheckpointError
 from coterie.machine.compute.torch_device import fork_random_state
 from coterie.machine.dependencies.torch_internals import COMPILED_PREFIX
 from coterie.runs.log.event_text import join_some
-from coterie.runs.signature import MAX_NAME_CHARS, MAX_UNSTORED, Checksum
+from coterie.runs.signature import (
+    MAX_NAME_CHARS,
+    MAX_UNSTORED,
+    Checksum,
+    changed_tensors,
+    checksums_agree,
+)
 
-TOLERANCE = 1e-4  # relative to the norm of a tensor
 MAX_VALUES = 8192  # of each tensor, so that a large model does not delay the first step
 MAX_DEPTH = 2  # of the containers and plain objects in which modules are looked for
 MAX_ITEMS = 200  # of each container
 # Training may wrap the module that predictions use.
 PREFIXES = ("", "encoder.", "model.", "module.", COMPILED_PREFIX)
+CHANGED = (
+    "The values of {} are not those with which the run was trained. The run does not store them, "
+    "because they are not in the model's `state_dict`. Restore the base model or the code that "
+    "they come from, or start a new run."
+)
+CHANGED_IN_SCRIPT = (
+    "The initial values of {} differ from those of the checkpoint, and are not in the model's "
+    "`state_dict`. If they belong to a frozen base model, restore that or start a new run."
+)
 
 
 def pin_unstored(model: nn.Module) -> dict[str, Checksum]:
@@ -49,7 +63,7 @@ def check_unstored(
     changed = {}
     for name, tensor in _unstored(model).items() if pinned else ():
         before = next((pinned[p + name] for p in PREFIXES if p + name in pinned), None)
-        if before and not _agree(before, _checksum(tensor)):
+        if before and not checksums_agree(before, _checksum(tensor)):
             changed[name] = tensor
     if not changed:
         return ""
@@ -60,14 +74,36 @@ def check_unstored(
         names = [name for name, tensor in changed.items() if id(tensor) in reads.ids]
     except Exception:  # The user's module may raise anything.
         names = [*changed]
-    text = (
-        f"The values of {join_some(names, ', ')} are not those with which the run was trained. The "
-        "run does not store them, because they are not in the model's `state_dict`. Restore the "
-        "base model or the code that they come from, or start a new run."
-    )
+    text = CHANGED.format(join_some(names, ", "))
     if any(isinstance(each, nn.Parameter) and id(each) in reads.ids for each in changed.values()):
         raise CheckpointError(text)
     return text if names else ""
+
+
+def check_resumed(
+    model: nn.Module,
+    before: Mapping[str, Any],
+    now: Mapping[str, Any],
+    compute: Callable[[], object] | None,
+) -> list[str]:
+    """Compare a model's pins with a checkpoint's, and return warnings or raise CheckpointError.
+
+    A script has no `compute`, so it is unknown which tensors it reads.
+    """
+    warnings = []
+    files = now["processor_files"]
+    if changed := [n for n, old in before["processor_files"].items() if files.get(n, old) != old]:
+        warnings.append(
+            "The base model has changed since the checkpoint, and differs in "
+            f"{', '.join(changed)}. Restore it, or start a new run."
+        )
+    # The initial values are compared first, because training itself may change such tensors.
+    pinned = before["unstored_weights"]
+    if compute and pinned != now["unstored_weights"]:
+        warnings.append(check_unstored(model, pinned, compute))
+    elif changed := changed_tensors(pinned, now["unstored_weights"]):
+        warnings.append(CHANGED_IN_SCRIPT.format(join_some(changed, ", ")))
+    return [*filter(None, warnings)]
 
 
 class _Reads(TorchFunctionMode):
@@ -144,8 +180,3 @@ def _checksum(tensor: Tensor) -> Checksum:
     draws = np.random.RandomState(0).uniform(-1, 1, len(values))  # Its stream never changes.
     precision = torch.finfo(tensor.dtype).eps if tensor.is_floating_point() else 0.0
     return float(values @ draws), math.sqrt(values @ values), precision
-
-
-def _agree(before: Sequence[float], now: Checksum) -> bool:
-    rounding = max(before[2], now[2]) if before[2] != now[2] else 0.0
-    return math.dist(before[:2], now[:2]) <= max(TOLERANCE, rounding) * before[1]

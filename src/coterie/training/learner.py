@@ -54,7 +54,7 @@ from coterie.tasks.inputs.pipeline import InputPipeline
 from coterie.tasks.keras import KerasParts, mean_weight
 from coterie.tasks.reinforcement.base import ReinforcementTask, keep_environments
 from coterie.tasks.supervised import Supervised
-from coterie.tasks.unstored_weights import check_unstored
+from coterie.tasks.unstored_weights import check_resumed
 from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
@@ -658,7 +658,7 @@ class ModelLearner:
         """Return this agent's own state: optimizer, scheduler, counters and random state."""
         loop = self.setup.user_loop
         return {
-            **({"pins": self._pins} if any(self._pins.values()) and loop is None else {}),
+            **({"pins": self._pins} if any(self._pins.values()) else {}),
             **({"reads_ahead": True} if loop is not None and loop.reads_ahead else {}),
             "draws": self.random_state.state(),
             "trained": list(self.layout.names),
@@ -691,17 +691,10 @@ class ModelLearner:
         def compute() -> None:
             self.task.loss(self.model, self.task.fetch([0, 0]))
 
-        files = self._pins["processor_files"]
-        if changed := [n for n, old in pins["processor_files"].items() if files.get(n, old) != old]:
-            self.base_warnings.append(
-                "The base model has changed since the checkpoint, and differs in "
-                f"{', '.join(changed)}. Restore it, or start a new run."
-            )
-        # The initial values are compared first, because training itself may change such tensors.
-        if (pinned := pins["unstored_weights"]) == self._pins["unstored_weights"]:
-            return
-        if warning := check_unstored(self.model, pinned, compute):
-            self.base_warnings.append(warning)
+        is_script = self.setup.user_loop is not None
+        self.base_warnings += check_resumed(
+            self.model, pins, self._pins, None if is_script else compute
+        )
 
 
 class _ScratchLearner(ModelLearner):

@@ -276,6 +276,7 @@ class HomeWorkspace:
             with suppress(PermissionError):  # The job has locked this file or its folder.
                 outdated = relocation.apply(self.path / name, records)
                 self.note("outdated", map(own.__getitem__, outdated))
+        self.note("unchecked", map(own.__getitem__, records.unchecked()))
 
     def note_broken_paths(self, names: Iterable[str]) -> None:
         """Note the files that still refer to something that no longer exists."""

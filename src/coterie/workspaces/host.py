@@ -163,6 +163,9 @@ class WorkspaceHost:
         home.note("pipe", findings.pipes)
         home.note_words("unobserved", findings.unobserved_packages, machine)
         home.note("outdated_input", findings.outdated, machine)
+        home.note("unchecked", findings.unchecked)
+        home.note_words("uncompared", lacks.uncompared(findings), machine)
+        home.note_words("service", findings.services, machine)
         home.note_words("left_outside", findings.left_outside, machine)
         is_unobserved = findings.is_incomplete and plan.kind == "command" and not plan.is_python
         if is_unobserved or findings.has_hidden_writes:

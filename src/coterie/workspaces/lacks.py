@@ -13,6 +13,7 @@ from coterie.workspaces.arguments import OF_SYSTEM
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.interpreter import distributions, probe
 from coterie.workspaces.messages import Admission, Findings
+from coterie.workspaces.observer import OF_ACCOUNT, folder_identity
 from coterie.workspaces.tree import is_within, name_of, parents_of, path_of
 
 # Libraries look for programs, drivers and containers there.
@@ -71,10 +72,17 @@ class Lacks:
             if not here or findings.stamps.get(path) == stamp_of(os.path.realpath(here)):
                 continue
             is_ours = is_within(name_of(here), [*plan.roots, name_of(plan.store)])
-            is_of_machine = OF_SYSTEM.fullmatch(path) or OF_MACHINE.match(path)
             if is_within(name_of(here), runs) or _is_installed(here):
                 continue
-            if is_ours or not is_of_machine:
+            if is_ours or not _is_of_machine(path):
+                yield path
+
+    def uncompared(self, findings: Findings) -> Iterator[str]:
+        """Yield the folders whose copy on the machine may differ in files that were not checked."""
+        for path, identity in findings.sampled_folders.items():
+            here = _path_at_home(path)
+            is_users = here and not (_is_of_machine(path) or _is_installed(here))
+            if is_users and identity != folder_identity(here):
                 yield path
 
     def _is_lacking(self, name: str) -> bool:
@@ -87,6 +95,12 @@ class Lacks:
         above = next((each for each in parents_of(name) if each in home.state.initial), "")
         is_linked = above and home.state.initial[above].kind == "link"
         return bool(is_linked) and above not in self.received and path_of(name).exists()
+
+
+def _is_of_machine(path: str) -> bool:
+    """Check for a path at which machines are expected to differ."""
+    is_own = OF_ACCOUNT.match if path.startswith("~/.") else OF_SYSTEM.fullmatch
+    return bool(is_own(path) or OF_MACHINE.match(path))
 
 
 def _path_at_home(path: str) -> str:

@@ -68,6 +68,18 @@ NOTES = {
         "A signal has interrupted a file access of {names} while Coterie observed it on {machine}, "
         f"so an existing file may have seemed missing. Check its results, or {AT_HOME}."
     ),
+    "service": (
+        "It has used the service at {names} on {machine}. Coterie neither observes nor waits for "
+        f"the programs that a service starts. Check their results, or {AT_HOME}."
+    ),
+    "uncompared": (
+        "It has read {machine}'s own copy of {names}, of which Coterie has compared only the first "
+        f"files with yours. Pass that path as an argument and with --input, or {AT_HOME}."
+    ),
+    "unchecked": (
+        "Coterie has replaced the absolute paths in some files, and could not check all the "
+        "checksums in {names} against them. Verify those checksums, or store relative paths."
+    ),
     "newer_code": (
         "It has run {names}, which has changed since the submission. To freeze code outside the "
         "project, add its folder to PYTHONPATH or name it with --input."

@@ -8,7 +8,7 @@ import shutil
 import sys
 import tempfile
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -32,6 +32,15 @@ OF_LIBRARY = re.compile(
     r"|\.nv|\.triton|\.matplotlib|\.keras/keras\.json|torchinductor_[^/]*|__pycache__"
     r"|_remote_module_non_scriptable\.py)(/|$)"
 )
+# These hidden entries of the home folder hold caches, installations, logins and shell settings.
+OF_ACCOUNT = re.compile(
+    r"~/\.(config|local(/share)?|keras)$"
+    r"|~/\.(config/|local/share/)?(cache|local/(bin|lib|state)|coterie|ssh|git(config)?|terminfo"
+    r"|bash\w+|zsh\w+|profile|inputrc|fonts|fontconfig|nv|triton|matplotlib|keras/keras\.json"
+    r"|conda|pyenv|uv|nvm|npm|cargo|rustup|Xauthority|CFUserTextEncoding)(/|$)"
+)
+# These services start programs, which are then outside the job's tree of processes.
+SERVICE_SOCKET = re.compile(r"/((docker|podman|containerd)\.sock|systemd/private|tmux-\d+/[^/]+)$")
 CACHE_VARIABLE = re.compile(r"(HF|TORCH)_HOME|HF_\w+_CACHE|COTERIE_MEASUREMENTS")
 # The native code of these packages writes files only through Python or `NATIVE_WRITERS`.
 OBSERVED_PACKAGES = {
@@ -39,6 +48,14 @@ OBSERVED_PACKAGES = {
     *("cffi_backend", "markupsafe", "zmq", "scipy", "chardet", "greenlet", "tornado", "zeroconf"),
     *("sklearn", "charset_normalizer"),
 }
+
+
+def folder_identity(path: str) -> str:
+    """Return a text that two machines agree on only if they share this folder."""
+    with suppress(OSError):
+        found = os.stat(path)
+        return f"{found.st_ino} {found.st_ctime_ns}"
+    return ""
 
 
 class Observer:
@@ -85,6 +102,10 @@ class Observer:
 
     def on_read(self, path: str, read: Read, pid: int) -> None:
         """Record a read that the filter reports. The job waits meanwhile, so this must be fast."""
+        if read == "connect":
+            with self._lock:
+                self._seen[log.CONNECTED].add(path)
+            return
         if "-packages/" in path or "/__pycache__" in path or OF_SYSTEM.match(path):
             return
         if read == "list":
@@ -95,7 +116,7 @@ class Observer:
             return
         else:
             opened = self._opened[os.path.dirname(path)]
-            if path in opened or len(opened) >= log.MAX_READS_IN_FOLDER:
+            if path in opened or len(opened) > log.MAX_READS_IN_FOLDER:
                 return
             opened.add(path)
             kind = log.READ
@@ -169,6 +190,8 @@ class Observer:
             values |= {
                 "replaced": [n for n in self._names(seen[log.REPLACED]) if key_of(n) in missing],
                 "left_outside": self._left_outside(written),
+                "services": self._outside(filter(self._is_service, seen[log.CONNECTED])),
+                "sampled_folders": self._sampled_folders(seen[log.READ]),
                 "has_git_failed": self._has_git_failed(seen[log.STARTED]),
                 "is_incomplete": is_incomplete,
                 "has_hidden_writes": self._has_hidden_writes,
@@ -176,6 +199,20 @@ class Observer:
                 "may_read_variables": bool(seen[log.UNOBSERVED]),
             }
         return news.model_copy(update=values)
+
+    def _is_service(self, path: str) -> bool:
+        return bool(SERVICE_SOCKET.search(path)) and os.path.exists(path)
+
+    def _sampled_folders(self, read: Collection[str]) -> dict[str, str]:
+        """Identify the folders in which the job has read more files than were reported."""
+        counts = Counter(map(os.path.dirname, read))
+        examples = {os.path.dirname(path): path for path in read}
+        return {
+            name: folder_identity(folder)
+            for folder, count in counts.items()
+            if count > log.MAX_READS_IN_FOLDER and self._is_users(examples[folder])
+            for name in self._outside([folder])
+        }
 
     def _names(self, paths: Iterable[str]) -> list[str]:
         prefix = f"{self._workspace}{os.sep}"
@@ -198,10 +235,11 @@ class Observer:
         return False
 
     def _is_tools(self, path: str) -> bool:
-        """Return whether a path belongs to Python, Coterie, a cache or a program's settings."""
+        """Return whether a path belongs to Python, Coterie, a cache or the account."""
         installed = (sys.prefix, sys.base_prefix, Path(__file__).parents[2])
-        starts = (os.path.expanduser(f"~{os.sep}."), *(os.path.join(p, "") for p in installed))
-        return os.path.join(path, "").startswith(starts) or self._is_spare(path)
+        if os.path.join(path, "").startswith(tuple(os.path.join(p, "") for p in installed)):
+            return True
+        return self._is_spare(path) or any(map(OF_ACCOUNT.match, self._outside([path])))
 
     def _is_spare(self, path: str) -> bool:
         caches = [value for name, value in os.environ.items() if CACHE_VARIABLE.fullmatch(name)]

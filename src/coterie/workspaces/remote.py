@@ -57,6 +57,7 @@ class RemoteWorkspace:
         self._earlier: Mapping[str, tree.Item | None] = {}
         self.unsent: list[str] = []
         self.outdated: list[str] = []  # files with checksums or offsets of a relocated file
+        self._unchecked: list[str] = []
 
     def fill(self, admission: Admission, own: Mapping[str, Path], accepts_code: bool) -> None:
         """Create the workspace, downloading only the files that this machine does not have."""
@@ -98,6 +99,7 @@ class RemoteWorkspace:
         records = StoredRecords(names)
         for file in names:
             self.outdated += map(names.__getitem__, relocation.apply(file, records))
+        self._unchecked += map(names.__getitem__, records.unchecked())
 
     def send(self, visit: str, is_last: bool, has_succeeded: bool = False) -> None:
         """Send the changes. While the job runs, a file waits until it has stopped changing."""
@@ -129,6 +131,7 @@ class RemoteWorkspace:
         entries = {n: item for n, item in self._entries.items() if messages.is_valid_name(n)}
         return {
             "outdated": self.outdated,
+            "unchecked": self._unchecked,
             "hard_links": special_files.hard_links(entries),
             "pipes": special_files.pipes(self.path, entries),
         }

@@ -19,6 +19,9 @@ MAX_SEARCHED_BYTES = 8 << 20
 NUM_OFFSETS = 8
 MAX_COLUMNS = 8  # of numbers, in a table that has offsets
 NUM_DIGEST_BYTES = 6  # Scripts often shorten a digest.
+PROBED_BYTES = 4096  # which show whether a file lists checksums
+MIN_LISTED_DIGESTS = 4
+HEX_DIGEST = re.compile(rb"\b(?![0-9]+\b)[0-9a-fA-F]{32,128}\b")
 
 
 class StoredRecords:
@@ -61,6 +64,24 @@ class StoredRecords:
             for other, data in others.items()
             if any(word in data for word in words) or any(_has_column(data, run) for run in runs)
         ]
+
+    def unchecked(self) -> list[Path]:
+        """Return the lists of checksums that a limit has kept from being checked in full."""
+        found = []
+        for path in self._paths if self._num_checked else ():
+            is_whole = path in self._contents and len(self._contents[path]) < MAX_PREFIX_BYTES
+            if not (is_whole and self._num_checked <= MAX_CHECKED_FILES) and _lists_digests(path):
+                found.append(path)
+        return found
+
+
+def _lists_digests(path: Path) -> bool:
+    with suppress(*UNREADABLE):
+        if path.is_file() and not path.is_symlink():
+            with path.open("rb") as file:
+                start = next(unpack(path), b"")[:PROBED_BYTES] or file.read(PROBED_BYTES)
+            return len(HEX_DIGEST.findall(start)) >= MIN_LISTED_DIGESTS
+    return False
 
 
 def _beginning(path: Path) -> bytes:

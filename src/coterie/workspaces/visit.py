@@ -217,7 +217,11 @@ class Visit:
         listener = ""
         if self._remote:  # At home, a file outside the workspace is where a direct run puts it.
             listening = listen_for_writes(
-                observer.on_write, observer.on_read, observer.on_interrupt
+                observer.on_write,
+                observer.on_read,
+                observer.on_interrupt,
+                # A command gets its SIGTERM from a process that has the filter.
+                is_signalled=lambda: self.is_leaving and self._kind != "command",
             )
             listener = self._resources.enter_context(listening)
         self._observer = observer

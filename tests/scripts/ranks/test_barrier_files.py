@@ -690,3 +690,57 @@ def test_a_barrier_lists_only_changed_folders_while_a_child_runs(tmp_path, monke
     monkeypatch.setattr(folder_scan, "_list", lambda p, n: listed.append(p) or original(p, n))
     assert scan.find("children", 0).unexplained == ["data/b/2"]
     assert listed == [tmp_path, tmp_path / "data/b"]
+
+
+@pytest.mark.parametrize(("writer", "reader"), [NAMES, NAMES[::-1]])
+@pytest.mark.parametrize(
+    "order",
+    [
+        *("delete step check", "rename step check", "check step delete"),
+        *("delete barrier check", "delete check clean"),
+    ],
+)
+def test_a_deleted_file_that_a_rank_still_finds_is_named(run, writer, reader, order):
+    with run.rank(writer):
+        write("out/lock")
+    run.barrier()
+    actions = {
+        "delete": (writer, os.remove),
+        "rename": (writer, lambda _: os.rename("out", "old")),
+        "check": (reader, lambda name: os.path.exists(name)),
+        "clean": (reader, os.remove),
+    }
+    for action in order.split():
+        if action in actions:
+            with run.rank(actions[action][0]):
+                actions[action][1]("out/lock")
+        else:
+            getattr(run, action)()
+    expected = "A rank may have missed out/lock" if order.endswith("step check") else ""
+    assert run.finish().partition(" or read")[0] == expected
+
+
+@pytest.mark.parametrize("limit", ["MAX_FOLLOWED_IN_FOLDER", "MAX_MISSED"])
+@pytest.mark.parametrize("written", ["out/b", "other/b"])
+def test_a_change_among_more_reads_than_are_followed_is_named(run, monkeypatch, limit, written):
+    monkeypatch.setattr(f"coterie.scripts.ranks.files.folder_uses.{limit}", 0)
+    with run.rank("desk"):
+        write("out/a" if limit == "MAX_MISSED" else "out/b")
+    run.barrier()
+    with run.rank("desk"):
+        write(written, "newer")
+    with run.rank("laptop"), suppress(FileNotFoundError):
+        Path("out/b").read_text()
+    expected = "A rank may have missed out/b" if written == "out/b" else ""
+    assert run.finish().partition(" or read")[0] == expected
+
+
+@pytest.mark.parametrize("writer", NAMES)
+def test_a_lost_machine_that_used_to_save_may_have_had_a_last_file(run, monkeypatch, writer):
+    monkeypatch.setattr("coterie.coordinator.files.script_files.FILE_TIME_ERROR_NS", -(10**9))
+    with run.rank(writer):
+        write("best.pt")
+    run.barrier()
+    with run.rank(writer):
+        write("best.pt", "better")
+    assert ("best.pt" in run.lose_laptop()) == (writer == "laptop")

@@ -363,3 +363,22 @@ def test_resumed_and_late_rollouts_say_what_starts_again():
     first, late = run_agents(train, {"a": [group(1, "a"), *rollout(0), *rest], "b": rest})
     assert not first.warnings
     assert ["joined after the first rollout" in text for text in late.warnings] == [True]
+
+
+@pytest.mark.parametrize("value", [1.0, 2.0])
+def test_a_script_that_resumes_with_other_base_weights_is_warned(value):
+    def train(me, value):
+        model = nn.Linear(1, 1)
+        model.table = torch.tensor([value])
+        loader = torch.utils.data.DataLoader([(torch.ones(1), torch.ones(1))] * 32, 8)
+        model, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters()), loader)
+        for batch in loader:
+            take_step(model, optimizer, batch)
+
+    save = SendState(group_version=1, ticket=2, includes_model=True)
+    orders = [group(1, "a"), *steps(1, 0, 2, {"a": 8}), save]
+    (first,) = run_agents(partial(train, value=1.0), {"a": orders})
+    rest = [group(1, "a"), offer(1, 0), *steps(1, 2, 4, {"a": 8}), offer(1, 1), STOP]
+    (second,) = run_agents(partial(train, value=value), {"a": rest}, first.checkpoint)
+    texts = [getattr(each, "text", "") for each in second.sent]
+    assert any("values of table" in text for text in texts) == (value != 1.0)

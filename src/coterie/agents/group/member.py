@@ -394,7 +394,8 @@ class GroupMember:
 
     def full_digest(self) -> int:
         """Hash everything that a step on a given gradient depends on, including the optimizer."""
-        private = {k: v for k, v in self.learner.private_state().items() if k != "draws"}
+        own = ("draws", "pins")  # Machines may round the pinned tensors differently.
+        private = {k: v for k, v in self.learner.private_state().items() if k not in own}
         return _hash_to_int(state_parts([Concatenation(self._global_parts()), private]))
 
     # -- timings and reports ----------------------------------------------------------------------

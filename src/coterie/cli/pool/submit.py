@@ -331,6 +331,11 @@ def _request(
         from coterie.pool.on_ray import NO_COMMANDS
 
         raise JobError(NO_COMMANDS)
+    if words[0] == "run" and queue.is_on_ray():
+        offered.append(
+            "A pool on Ray does not wait for a script's background processes and threads. If it "
+            "starts any, let it wait for them before it ends."
+        )
     _check_effects(words[0], options)
     if not Path(options.score_file).resolve().is_relative_to(Path.cwd()):
         raise JobError("All trials would share that score file. Write it within this folder.")

@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import accumulate
 
-from coterie.runs.folder.written_files import Record, WrittenFiles, is_within, names_below
+from coterie.runs.folder.written_files import (
+    Record,
+    WrittenFiles,
+    folder_of,
+    is_within,
+    names_below,
+    stamp_of,
+)
 from coterie.transport.fetch.shared_folder import FolderUse, is_hidden
 
 HUB = ""  # stands for the run's machine, as in `Record.origin`
@@ -47,6 +56,22 @@ def has_missed(reading: TimedUse, written: Record) -> bool:
     return written.version not in use.targets and written.stamp not in use.targets
 
 
+def _found_after_deletion(uses: list[TimedUse]) -> Iterator[str]:
+    """Yield the paths that a machine has found although only another one had deleted them."""
+    deletions = defaultdict[tuple[str, str], list[TimedUse]](list)
+    for each in uses:
+        if each.use.action == "deleted":
+            deletions[each.use.interval, "".join(each.use.targets)].append(each)
+    for reading in (each for each in uses if each.use.action in ("seen", "opened")):
+        use = reading.use
+        name = use.folder if use.action == "opened" else "".join(use.targets)
+        paths = accumulate(name.split("/"), "{}/{}".format)
+        found = [each for path in paths for each in deletions[use.interval, path]]
+        is_foreign = all(each.machine != reading.machine for each in found)
+        if is_foreign and any(each.use.step <= use.step for each in found):
+            yield name
+
+
 class FolderOrderCheck:
     """Compares the uses of folders that all machines have reported."""
 
@@ -64,15 +89,20 @@ class FolderOrderCheck:
     def find_missed(self, offered: Mapping[str, Collection[str]]) -> set[str]:
         """Return the files that are new in `missed`. `offered` has each machine's files."""
         records = self._files.records.all()
-        found = set[str]()
+        uses = self._all_uses()
+        found = {n for n in _found_after_deletion(uses) if not stamp_of(self._files.project / n)}
         paths = sorted(f"{name}/" for name in records)
-        for each in self._all_uses():
+        for each in uses:
             if each.use.action == "listed":
                 names = records.keys() - offered.get(each.machine, ())
             elif each.use.action == "opened":
                 names = records.keys() & {each.use.folder}
             elif each.use.action == "missed":
                 names = {path[:-1] for path in names_below(each.use.folder[:-1], paths)}
+            elif each.use.action == "unfollowed":
+                folder = "".join(each.use.targets)
+                below = {path[:-1] for path in names_below(folder, paths)}
+                names = below if folder else {name for name in records if not folder_of(name)}
             else:
                 continue
             found |= {name for name in names if has_missed(each, records[name])}

@@ -53,7 +53,7 @@ INCOMPLETE_NOTE = (
 )
 MISSED_NOTE = (
     "A rank may have missed {} or read an earlier version, because no barrier lies between another "
-    "machine's write and that read. Call `torch.distributed.barrier()` between them."
+    "machine's change and that read. Call `torch.distributed.barrier()` between them."
 )
 
 
@@ -259,6 +259,13 @@ class FolderHub:
             is_recent = changed_ns + FILE_TIME_ERROR_NS > since_ns
             if is_recent and (peer.status.has_ranks or record.origin == name):
                 names.add(record.name)
+        sent = [each for each in peer.received if not each.endswith("/")]
+        if sent and not names:
+            self._new_notes.append(
+                f"{name} was lost after it had saved {shared.name_files(sent[-3:])}. If it saved "
+                f"again in its last seconds, that file is only in {peer.status.folder} on its "
+                "machine. Check that you have the newest one."
+            )
         if at_top := {each for each in names if not folder_of(each)}:
             self._new_notes.append(
                 f"{name} was lost at about the time when the script wrote "

@@ -21,7 +21,7 @@ from coterie.config.installed import require_package
 from coterie.config.text_encoding import NAME_ENCODING, as_unicode, parse_text, wide_encoding
 from coterie.data.files.size_limits import MAX_RECORD_BYTES, check_expansion, check_record
 from coterie.data.progress import progress
-from coterie.data.tables.excel import sheet_as_csv
+from coterie.data.tables.excel import check_calculated, sheet_as_csv
 from coterie.errors import JobError, quoted
 from coterie.runs.log.event_text import join_some
 
@@ -118,6 +118,8 @@ class DataFile:
         return bool(num_invalid or num_nuls) and (num_valid >= num_invalid or not num_valid)
 
     def _whole_text(self) -> str:
+        if self.suffix == EXCEL:
+            return self._sheet()
         try:
             return self.parse("the data", str)
         except JobError:
@@ -146,6 +148,9 @@ class DataFile:
             raise JobError(
                 "This type of file is not supported. Save the data as CSV, Parquet or .xlsx."
             )
+        if self.suffix == EXCEL:
+            check_calculated(text := self._sheet())
+            return text.encode()
         content = io.BytesIO()
         line_bytes = 0
         for chunk in self._chunks():
@@ -154,9 +159,10 @@ class DataFile:
                 end = max(chunk.rfind(b"\n"), chunk.rfind(b"\r"))
                 line_bytes = len(chunk) - end - 1 + (line_bytes if end < 0 else 0)
                 check_record(line_bytes, lambda: content.getvalue().count(b"\n") + 1)
-        if self.suffix == EXCEL:
-            return sheet_as_csv(content.getvalue(), "" if self.is_compressed else self.part)
         return content.getvalue()
+
+    def _sheet(self) -> str:
+        return sheet_as_csv(b"".join(self._chunks()), "" if self.is_compressed else self.part)
 
     def _chunks(self) -> Iterator[bytes]:
         size_bytes = self.path.stat().st_size

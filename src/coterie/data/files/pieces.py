@@ -24,6 +24,7 @@ from coterie.data.files.data_file import CHUNK_BYTES, EXCEL, PARQUET, TOO_LONG, 
 from coterie.data.files.size_limits import MAX_RECORD_BYTES, record_too_long
 from coterie.data.tables import csv_table
 from coterie.data.tables.csv_reader import StrictReader
+from coterie.data.tables.excel import check_calculated
 from coterie.data.tables.sum_rows import NUM_LAST_ROWS, NUM_PROBED_ROWS, may_end_in_sum
 from coterie.errors import JobError
 
@@ -92,6 +93,7 @@ class Piece(DataFile):
         with suppress(UnicodeEncodeError):
             if "\0" not in text:
                 return text.encode()
+        check_calculated(text)
         damage = _DAMAGE.search(text)
         assert damage is not None
         line = _num_lines([text[: damage.end()]])

@@ -23,10 +23,20 @@ _NOT_CALCULATED = re.compile(rb'fullCalcOnLoad="(1|true)"')
 _LITERALS = re.compile(r'"[^"]*"|[\\_*].|\[[^\]]*\]')  # in a number format
 _ESCAPED_CONTROL = re.compile("_x(00[01][0-9A-F])_")
 MAX_ROWS = 1 << 20  # Excel's own limit
+UNCALCULATED = "\udc01"  # No valid text has this surrogate. The cell's coordinate follows it.
+
+
+def check_calculated(text: str) -> None:
+    """Raise JobError if some rows of `sheet_as_csv` have a formula without a result."""
+    if found := re.search(rf"{UNCALCULATED}(\w+)", text):
+        raise JobError(
+            f"The formula in cell {found[1]} has not been calculated. Open the workbook in a "
+            "spreadsheet program, recalculate it, and save it."
+        )
 
 
 @functools.lru_cache(maxsize=1)  # `predict --id` reads a file twice.
-def sheet_as_csv(content: bytes, name: str) -> bytes:
+def sheet_as_csv(content: bytes, name: str) -> str:
     """Return the named sheet, or the only visible one with values, with a record for each row."""
     require_package("openpyxl", "an Excel file")
     try:
@@ -45,7 +55,7 @@ def sheet_as_csv(content: bytes, name: str) -> bytes:
     for row in rows:
         writer.writerow(row and row + [""] * (width - len(row)))
         check_expansion(text.tell(), len(content))
-    return text.getvalue().encode()
+    return text.getvalue()
 
 
 def _read_sheet(content: bytes, name: str) -> list[list[str]]:
@@ -71,7 +81,12 @@ def _read_sheet(content: bytes, name: str) -> list[list[str]]:
             advance(1)
     if has_formulas:
         formulas = load_workbook(io.BytesIO(content), read_only=True)[sheet.title]
-        _check_formulas(formulas, sheet, is_stale)
+        for cell in _uncalculated(formulas, sheet, is_stale):
+            row = rows[cell.row - 1]
+            num_cells += max(0, cell.column - len(row))
+            check_expansion(8 * num_cells, len(content))
+            row += [""] * (cell.column - len(row))
+            row[cell.column - 1] = UNCALCULATED + cell.coordinate
     return rows
 
 
@@ -100,8 +115,8 @@ def _choose_sheet(sheets: list[Any], name: str) -> Any:
     )
 
 
-def _check_formulas(formulas: Any, values: Any, is_stale: bool) -> None:
-    """Raise JobError for a formula that was never calculated, since it would read as empty or 0."""
+def _uncalculated(formulas: Any, values: Any, is_stale: bool) -> list[Any]:
+    """Return the cells whose formulas were never calculated, and would read as empty or 0."""
     results = [
         value
         for rows in zip(_rows(formulas), _rows(values), strict=True)
@@ -110,11 +125,7 @@ def _check_formulas(formulas: Any, values: Any, is_stale: bool) -> None:
     ]
     if not is_stale or any(cell.value for cell in results):
         results = [cell for cell in results if cell.value is None and cell.data_type == "n"]
-    if results:
-        raise JobError(
-            f"The formula in cell {results[0].coordinate} has not been calculated. Open the "
-            "workbook in a spreadsheet program, recalculate it, and save it."
-        )
+    return results
 
 
 def _text(cell: Any) -> str:

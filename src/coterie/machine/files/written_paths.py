@@ -17,12 +17,13 @@ import socket
 import struct
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Literal, NamedTuple
 
-Read = Literal["open", "check", "list"]
+Read = Literal["open", "check", "list", "connect"]
 
 
 class _Call(NamedTuple):
@@ -39,6 +40,7 @@ class _Processor(NamedTuple):
     architecture: int
     seccomp: int
     sigaction: int
+    kill: int
     calls: dict[int, _Call]
 
 
@@ -50,6 +52,7 @@ _EXECUTE = _Call(0, read="open")
 _CHECK = _Call(0, read="check")
 _CHECK_AT = _Call(1, 0, read="check")
 _LIST = _Call(None, 0, read="list")
+_CONNECT = _Call(1, read="connect")
 _NO_FOLLOW, _EMPTY_PATH = 0x100, 0x1000
 # `lstat` does not wait, because the scan at a barrier calls it for every file.
 _STAT_AT = _Call(1, 0, 3, "check", _NO_FOLLOW | _EMPTY_PATH)
@@ -59,18 +62,20 @@ _PROCESSORS = {
         0xC000003E,
         317,
         13,
+        62,
         {2: _Call(0, None, 1), 85: _Call(0), 82: _Call(1), 86: _Call(1), 88: _Call(1)}
         | {257: _OPEN_AT, 264: _RENAME_AT, 316: _RENAME_AT, 265: _LINK_AT, 266: _SYMLINK_AT}
         | {4: _CHECK, 21: _CHECK, 80: _CHECK, 269: _CHECK_AT, 439: _CHECK_AT}
-        | {59: _EXECUTE, 217: _LIST, 262: _STAT_AT, 332: _STATX},
+        | {59: _EXECUTE, 217: _LIST, 262: _STAT_AT, 332: _STATX, 42: _CONNECT},
     ),
     "aarch64": _Processor(
         0xC00000B7,
         277,
         134,
+        129,
         {56: _OPEN_AT, 38: _RENAME_AT, 276: _RENAME_AT, 37: _LINK_AT, 36: _SYMLINK_AT}
         | {49: _CHECK, 48: _CHECK_AT, 439: _CHECK_AT}
-        | {221: _EXECUTE, 61: _LIST, 79: _STAT_AT, 291: _STATX},
+        | {221: _EXECUTE, 61: _LIST, 79: _STAT_AT, 291: _STATX, 203: _CONNECT},
     ),
 }
 _LOAD, _IF_EQUAL, _IF_ANY_BIT, _RETURN = 0x20, 0x15, 0x45, 0x06
@@ -86,6 +91,9 @@ _RESTART = 0x10000000
 _SIGILL, _SIGCHLD = 4, 17
 # The others are SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM, SIGPROF and SIGIO.
 _SIGNALS = (_SIGILL, _SIGCHLD, 10, 12, 14, 26, 27, 29)
+# Most programs handle SIGHUP, SIGINT, SIGQUIT or SIGTERM, so these count only once they are sent.
+_ENDING_SIGNALS = (1, 2, 3, 15)
+_DELIVERY_S = 2.0  # within which a sent signal arrives
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _NO_CONTENT = getattr(os, "O_DIRECTORY", 0) | getattr(os, "O_PATH", 0)
 _NOTIFICATION = struct.Struct("=QI20x6Q")
@@ -107,11 +115,15 @@ def _processor() -> _Processor | None:
 
 @contextmanager
 def listen_for_writes(
-    on_write: OnWrite, on_read: OnRead, on_interrupt: Callable[[], object] = lambda: None
+    on_write: OnWrite,
+    on_read: OnRead,
+    on_interrupt: Callable[[], object] = lambda: None,
+    is_signalled: Callable[[], bool] = lambda: False,
 ) -> Iterator[str]:
     """Yield the address for `report_writes`, or "" if this system cannot report them.
 
-    `on_interrupt` is called if a signal may have made a waiting call fail.
+    `on_interrupt` is called if a signal may have made a waiting call fail. `is_signalled` returns
+    whether a process without the filter has sent one.
     """
     if (processor := _processor()) is None or os.environ.get(OBSERVE_VARIABLE) == "off":
         yield ""
@@ -120,7 +132,7 @@ def listen_for_writes(
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(f"\0{address}")
         server.listen()
-        serve = partial(_serve, processor, on_write, on_read, on_interrupt)
+        serve = partial(_serve, processor, on_write, on_read, on_interrupt, is_signalled)
         threading.Thread(target=_accept, args=(server, serve), daemon=True).start()
         try:
             yield address
@@ -159,10 +171,15 @@ def _install_filter(processor: _Processor, has_reads: bool) -> int:
             elif not has_reads:
                 body = [load, (_IF_ANY_BIT, 0, 1, _WRITING), notify, allow]
         steps += [(_IF_EQUAL, 0, len(body), number), *body]
-    body = [(_LOAD, 0, 0, 16)]
-    for number in _SIGNALS:
-        body += [(_IF_EQUAL, 0, 1, number), notify]
-    steps += [(_IF_EQUAL, 0, len(body), processor.sigaction), *body, allow]
+    for number, position, signals in (
+        (processor.sigaction, 0, _SIGNALS),
+        (processor.kill, 1, _ENDING_SIGNALS),
+    ):
+        body = [(_LOAD, 0, 0, 16 + 8 * position)]
+        for signal in signals:
+            body += [(_IF_EQUAL, 0, 1, signal), notify]
+        steps += [(_IF_EQUAL, 0, len(body) + 1, number), *body, allow]
+    steps.append(allow)
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *each) for each in steps))
     program = struct.pack("HP", len(steps), ctypes.addressof(code))
     library = ctypes.CDLL(None)
@@ -192,6 +209,7 @@ def _serve(
     on_write: OnWrite,
     on_read: OnRead,
     on_interrupt: Callable[[], object],
+    is_signalled: Callable[[], bool],
     listener: int,
 ) -> None:
     """Report each call and let it continue, until no process has the filter any longer."""
@@ -203,17 +221,23 @@ def _serve(
     poll.register(listener, select.POLLIN)
     handlers = _SignalHandlers(listener)
     next_id = None
+    last_call_s = 0.0
     while poll.poll()[0][1] & select.POLLIN:
         with suppress(OSError):  # The caller has just been interrupted.
             data = fcntl.ioctl(listener, _RECEIVE, bytes(_NOTIFICATION.size))
             id, pid, *arguments = _NOTIFICATION.unpack(data)
             # IDs are consecutive, so a gap is a call that was withdrawn before its response.
-            if next_id not in (None, id) and handlers.can_fail_calls:
+            if next_id not in (None, id) and (
+                handlers.may_interrupt(last_call_s) or is_signalled()
+            ):
                 on_interrupt()
+            last_call_s = time.monotonic()
             (number,) = struct.unpack_from("i", data, _CALL_OFFSET_BYTES)
             try:
                 if number == processor.sigaction:
                     handlers.see(id, pid, *arguments[:2])
+                elif number == processor.kill:
+                    handlers.see_sent(*(ctypes.c_int(each).value for each in arguments[:2]))
                 else:
                     _report(pid, processor.calls[number], arguments, on_write, on_read)
             except PermissionError:  # Some systems hide the memory of a daemon.
@@ -237,6 +261,20 @@ class _SignalHandlers:
         self._listener = listener
         self._harmless = {0, 1}  # These stand for the default action and for ignoring.
         self.can_fail_calls = False
+        self._delivered_s = 0.0
+
+    def may_interrupt(self, since_s: float) -> bool:
+        """Return whether a handler may have made a call fail since a time."""
+        return self.can_fail_calls or since_s < self._delivered_s
+
+    def see_sent(self, target: int, signal: int) -> None:
+        """Handle a waiting call of `kill`. A target that is not positive is a process group."""
+        caught = -1
+        if target > 0:
+            with open(f"/proc/{target}/status", "rb") as status:
+                caught = int(status.read().rpartition(b"SigCgt:")[2].split()[0], 16)
+        if caught & 1 << (signal - 1):
+            self._delivered_s = time.monotonic() + _DELIVERY_S
 
     def see(self, id: int, pid: int, signal: int, action_address: int) -> None:
         """Handle a waiting call of `sigaction`."""
@@ -264,7 +302,8 @@ class _SignalHandlers:
 def _report(
     pid: int, call: _Call, arguments: list[int], on_write: OnWrite, on_read: OnRead
 ) -> None:
-    path = _path_of(pid, call, arguments)
+    if not (path := _path_of(pid, call, arguments)):
+        return
     flags = os.O_WRONLY | os.O_TRUNC if call.flags is None else arguments[call.flags]
     if call.read:
         on_read(path, call.read, pid)
@@ -279,6 +318,10 @@ def _path_of(pid: int, call: _Call, arguments: list[int]) -> str:
     if call.path is not None:
         with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
             data = os.pread(memory.fileno(), _MAX_PATH_BYTES, arguments[call.path])
+        if call.read == "connect":
+            if not data.startswith(struct.pack("H", socket.AF_UNIX)):
+                return ""
+            data = data[2 : arguments[2]]
         path = os.fsdecode(data.partition(b"\0")[0])
     if not os.path.isabs(path):
         folder = (

@@ -103,9 +103,22 @@ class FolderUse(Message, frozen=True):
     `opened`, `folder` is a file, and `targets` has the version and the stamp that they have read.
     For `listed`, it is the project folder, and `targets` has the entries that they have seen.
     For `missed`, it is a path that did not exist, followed by a slash. `found` withdraws that.
+    For the other actions, the path is in `targets`. They have `seen` that it exists, which `found`
+    also withdraws, have `deleted` it, or have made `unfollowed` reads in it.
     """
 
-    action: Literal["filled", "moved", "read", "opened", "listed", "missed", "found"]
+    action: Literal[
+        "filled",
+        "moved",
+        "read",
+        "opened",
+        "listed",
+        "missed",
+        "found",
+        "seen",
+        "deleted",
+        "unfollowed",
+    ]
     folder: str
     version: str  # of its record, which agents in one folder share
     interval: str

@@ -31,6 +31,7 @@ CREATED_FOLDER = "d"
 ABSENT = "m"
 READ = "o"
 LISTED = "l"
+CONNECTED = "s"  # the path of a socket
 VARIABLE = "v"
 IGNORED = "i"  # The filter's report of this path is not about the job's native code.
 STARTED = "p"  # the first word of another program's command line
@@ -151,7 +152,7 @@ class _Watcher:
             return False
         folder = os.path.dirname(path)
         self._num_reads[folder] = self._num_reads.get(folder, 0) + 1
-        return self._num_reads[folder] <= MAX_READS_IN_FOLDER
+        return self._num_reads[folder] <= MAX_READS_IN_FOLDER + 1  # One more shows the excess.
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
         if event in FREQUENT_EVENTS:
@@ -174,6 +175,8 @@ class _Watcher:
             self._is_own.set(args[0])
         elif event == "coterie.remove_link":
             self._see(REMOVED_LINK, args[0])
+        elif event == "socket.connect" and isinstance(args[1], str) and "\0" not in args[1]:
+            self._see(CONNECTED, args[1])
         elif event == "sqlite3.connect":
             self._see(WRITTEN, args[0])
         elif event in ("subprocess.Popen", "os.exec", "os.posix_spawn", "os.system"):

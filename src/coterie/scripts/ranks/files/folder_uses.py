@@ -30,6 +30,7 @@ MAX_LISTED = 1_000  # entries of the project folder
 MAX_FOLLOWED_IN_FOLDER = 20
 MAX_FOLLOWED_OLD = 200  # of those that the run has not written
 MAX_MISSED = 1_000  # paths that a rank has looked for in vain
+MAX_UNFOLLOWED = 20  # folders, beyond which those at the top of the project stand for them
 TOP = "."  # stands for the project folder
 
 
@@ -57,11 +58,9 @@ class FolderUses:
         self._num_followed_old = 0
         self._missed: set[str] = set()  # since the last step
         self._ever_missed: set[str] = set()
-
-    @property
-    def has_missed(self) -> bool:
-        """Whether the rank has looked for a missing path since the last step."""
-        return bool(self._missed)
+        self._seen: set[str] = set()  # since the last step
+        self._unfollowed: set[str] = set()  # folders, since the last step
+        self._ever_unfollowed: set[str] = set()
 
     @property
     def interval(self) -> str:
@@ -86,6 +85,8 @@ class FolderUses:
         self._searched, self._reread = set(), set()
         self._opened = set()
         self._missed = set()
+        self._seen = set()
+        self._unfollowed = set()
         self._top_entries = None
 
     def step_at(self, time_ns: int | None = None) -> int:
@@ -118,16 +119,53 @@ class FolderUses:
     def note_checked(self, name: str) -> None:
         """Note that the script checks whether a file or folder exists."""
         has_room = name in self._ever_missed or len(self._ever_missed) < MAX_MISSED
-        if not (name and has_room):
+        if not name:
             return
         if stamp_of(self._files.project / name):
             self.note_present(name)
+            return
+        if name in self._seen:  # The script has waited for its deletion.
+            self._seen.discard(name)
+            self._files.taken.put(self._record(f"{name}//seen", "found", self._step))
+        if not has_room:
+            self._note_unfollowed(name)
         elif name not in self._missed and self._files.is_watched(name):
             self._missed.add(name)
             self._ever_missed.add(name)
             # The slash keeps this record from replacing that of a renamed folder.
             self._files.taken.put(self._record(f"{name}/", "missed", self._step))
             self.note_hidden(folder_of(name))
+
+    def note_seen(self, name: str) -> None:
+        """Note that a check has found a path, which another machine may have deleted by now."""
+        self.note_present(name)
+        is_due = name and name not in self._seen and self._is_exchanged(name)
+        if is_due and self._follows(name, is_old=False):
+            self._seen.add(name)
+            self._put_path(name, "seen")
+
+    def note_deleted(self, name: str, is_folder: bool) -> None:
+        """Note that the script deletes or renames a path."""
+        if is_folder or self._is_exchanged(name):
+            self._put_path(name, "deleted")
+
+    def _is_exchanged(self, name: str) -> bool:
+        return bool(self._files.exchanged.get(name) or self._files.records.get(f"{name}/"))
+
+    def _note_unfollowed(self, name: str) -> None:
+        """Note a read beyond the limits, which then counts as a read of its whole folder."""
+        folder = folder_of(name)
+        if len(self._ever_unfollowed) > MAX_UNFOLLOWED:
+            folder = folder.partition("/")[0]
+        if folder not in self._unfollowed and not is_hidden(name) and self._files.is_watched(name):
+            self._unfollowed.add(folder)
+            self._ever_unfollowed.add(folder)
+            self._put_path(folder, "unfollowed")
+
+    def _put_path(self, name: str, action: str) -> None:
+        # No path has two slashes, so this record replaces none of another action.
+        record = self._record(f"{name}//{action}", action, self._step)
+        self._files.taken.put(replace(record, earlier_targets=[name]))
 
     def note_present(self, name: str) -> None:
         """Withdraw this step's misses of a path that the script has waited for, or creates."""
@@ -144,8 +182,7 @@ class FolderUses:
 
     def note_top_listed(self) -> None:
         """Note that the script, or an import, lists the project folder."""
-        entries = os.listdir(self._files.project)
-        self._top_entries = entries if len(entries) <= MAX_LISTED else None
+        self._top_entries = os.listdir(self._files.project)
 
     def note_opened(self, name: str) -> None:
         """Note the version of a file that the script reads, unless it is this machine's newest."""
@@ -162,8 +199,11 @@ class FolderUses:
         else:
             is_new = int(stamp.split()[1]) > self._began_ns
         if is_new and self._top_entries is not None:  # An import reads no such file.
-            listing = self._record(TOP, "listed", self._step)
-            self._files.taken.put(replace(listing, earlier_targets=self._top_entries))
+            if len(self._top_entries) > MAX_LISTED:
+                self._put_path("", "unfollowed")
+            else:
+                listing = self._record(TOP, "listed", self._step)
+                self._files.taken.put(replace(listing, earlier_targets=self._top_entries))
             self._top_entries = None
         is_own = is_new and not (record and record.origin)
         if not is_own and self._follows(name, is_old=record is None):
@@ -178,6 +218,7 @@ class FolderUses:
         key = folder_of(name), is_old
         is_full = is_old and self._num_followed_old >= MAX_FOLLOWED_OLD
         if is_full or self._num_followed[key] >= MAX_FOLLOWED_IN_FOLDER:
+            self._note_unfollowed(name)
             return False
         if is_hidden(name) or not self._files.is_watched(name):
             return False
