@@ -37,7 +37,7 @@ OF_ACCOUNT = re.compile(
     r"~/\.(config|local(/share)?|keras)$"
     r"|~/\.(config/|local/share/)?(cache|local/(bin|lib|state)|coterie|ssh|git(config)?|terminfo"
     r"|bash\w+|zsh\w+|profile|inputrc|fonts|fontconfig|nv|triton|matplotlib|keras/keras\.json"
-    r"|conda|pyenv|uv|nvm|npm|cargo|rustup|Xauthority|CFUserTextEncoding)(/|$)"
+    r"|netrc|conda|pyenv|uv|nvm|npm|cargo|rustup|Xauthority|CFUserTextEncoding)(/|$)"
 )
 # These services start programs, which are then outside the job's tree of processes.
 SERVICE_SOCKET = re.compile(r"/((docker|podman|containerd)\.sock|systemd/private|tmux-\d+/[^/]+)$")
