@@ -47,6 +47,7 @@ def test_a_language_model_is_served(cluster, tmp_path, monkeypatch, kind):
     elif kind == "gguf":
         with zipfile.ZipFile(ROOT / "tests/libraries/gguf_families.zip") as archive:
             source = archive.extract("llama.gguf")
+        monkeypatch.delenv("COTERIE_KERNEL")  # The default kernel rounds differently.
         model = open_model(source, device="cpu")
         greedy = Request(model.tokenize(PROMPT), Sampling(temperature=0), NUM_TOKENS)
         (expected,) = model.engine.generate([greedy])

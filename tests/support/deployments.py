@@ -6,6 +6,7 @@ import shlex
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+from unittest import mock
 
 import typer
 from typer.testing import CliRunner
@@ -16,6 +17,7 @@ from coterie.cli.deployment.deploy_commands import this_program
 from coterie.deploy.check.manifests import Manifest, read_manifests
 from coterie.deploy.check.report import check_together
 from coterie.deploy.check.schemas import Note
+from coterie.workspaces import packages
 
 ROOT = Path(__file__).resolve().parents[2]
 JOB = ROOT / "examples/01_digits/job.yaml"
@@ -54,6 +56,12 @@ REFERENCES = (
 )
 
 
+_installed = cache(packages.distributions)
+
+
+# Reading the installed packages for each deployment would double the time of these tests.
+@mock.patch.object(packages, "probe", cache(packages.probe))
+@mock.patch.object(packages, "distributions", lambda path: _installed(tuple(path)))
 def run_deploy(*words):
     """`coterie deploy` without the other commands, whose making takes most of the time."""
     return CliRunner().invoke(deploy.app, list(map(str, words)), catch_exceptions=False)

@@ -284,7 +284,8 @@ def test_a_hub_model_is_served_on_both_nodes(kubectl, project, tmp_path, monkeyp
 
 
 def test_tolerations_selectors_and_secrets_take_effect(kubectl, project):
-    (script := project / "scripts/ddp.py").parent.mkdir()  # It imports from the working folder.
+    (script := project / "scripts/ddp.py").parent.mkdir()
+    shutil.move(project / "shop.py", script.parent)
     script.write_text(f"{(project / 'ddp.py').read_text()}\nassert os.environ['LR'] == '0.01'\n")
     kubectl("create", "secret", "generic", "settings", "--from-literal=LR=0.01")
     options = (

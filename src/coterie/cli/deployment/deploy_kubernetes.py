@@ -90,7 +90,7 @@ def write_deployment(
         project = _project_folder(Path(root), options)
         inner = Path(root).relative_to(project).as_posix()
         sources = {posixpath.normpath(f"{inner}/{name}"): text for name, text in sources.items()}
-        # A script can also import from the working folder.
+        # A script may add the working folder to its import path.
         sources |= read_modules(project, [n.removesuffix(".py").replace("/", ".") for n in sources])
         if options.code == "files":
             _check_arguments(work.job, project, sources)
