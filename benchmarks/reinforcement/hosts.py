@@ -44,6 +44,7 @@ START_S = 4.0  # and the end of a command on one host
 GROUP_START_S = 10.0
 EPOCH_STEPS = 10_000
 MAX_STEPS = 200_000
+MAX_SB3_STEPS = 60_000  # A run that misses the target counts with the steps that it has taken.
 MAX_REAL_MINUTES = 9
 SB3 = 0  # stands for Stable-Baselines3 among the numbers of hosts
 
@@ -137,7 +138,7 @@ def count_sb3(task: Task, seed: int) -> dict[str, Any]:
     test = make_vec_env(lambda: slow.make(task.environment), seed=seed + 1000)
     callback = EvalCallback(test, StopTrainingOnRewardThreshold(task.target), verbose=0)
     model = PPO("MlpPolicy", slow.make(task.environment), seed=seed, device="cpu")
-    model.learn(MAX_STEPS, callback)
+    model.learn(MAX_SB3_STEPS, callback)
 
     def act(seen: Any) -> Any:
         return model.predict(seen, deterministic=True)[0]

@@ -15,6 +15,7 @@ from coterie.runs.limits import INTERRUPTED, NOT_EVALUATED
 from coterie.runs.log.audit import audit
 from coterie.tasks.reinforcement import Adam
 from coterie.training.learner import LearnerSetup
+from coterie.transport.control.messages import Dismissal, LeaveRequest, Stop
 from coterie.world import Device, Link, World
 from tests.support.odd_worlds import Counted, Still
 from tests.support.small_games import Nim, Signs
@@ -144,6 +145,18 @@ def test_an_interrupted_run_stops_soon_and_resumes(at_s):
     saved = result.checkpoints[-1]
     resumed = simulation(ppo(), resume=ResumeState(saved.files, saved.meta)).run()
     assert resumed.summary["steps"] == 4
+
+
+@pytest.mark.parametrize("at_s", [9.0, 2.1], ids=["last evaluation", "rollout"])
+def test_a_run_ends_although_an_agent_asks_to_leave(at_s):
+    engine = simulation(coterie.PPO(partial(Counted, 40), **FEW_UPDATES))
+    engine._schedule(at_s, lambda: engine._send_to_coordinator("c", LeaveRequest()))
+    engine._deliver = partial(unless_dismissed, engine._deliver)
+    assert engine.run(limit_s=40).summary["metrics"]["episodes"] == 6
+
+
+def unless_dismissed(deliver, name, message):
+    deliver(name, Stop(reason="", at_once=True) if isinstance(message, Dismissal) else message)
 
 
 def test_large_rollouts_are_trained_on_where_they_are(monkeypatch):

@@ -33,6 +33,7 @@ def report_learning(events: Iterable[Event]) -> dict[str, float]:
     num_steps = 0
     epoch_size = 0
     seconds = 0.0
+    scored_round = 0.0
     last_s = None
     for event in events:
         if (time_s := number_of(event, "time_s")) is not None:
@@ -52,6 +53,7 @@ def report_learning(events: Iterable[Event]) -> dict[str, float]:
             case "scores":
                 found = number_of(mapping_of(event, "metrics"), RETURN)
                 if found is not None:
+                    scored_round = number_of(event, "round") or 0.0
                     # The last steps of an epoch may be logged after its scores.
                     total = max(num_steps, int(number_of(event, "epochs") or 0) * epoch_size)
                     report = {RETURN: found, "environment_steps": total, "seconds": seconds}
@@ -59,6 +61,10 @@ def report_learning(events: Iterable[Event]) -> dict[str, float]:
                 usage.append(event)
             case "summary" if report:
                 report |= _costs(event) or _costs_of_agents(usage)
+    if report and scored_round:  # A round within an epoch may be logged after its scores too.
+        scored = (kept for each in committed if (kept := each.up_to(scored_round)))
+        num_scored = sum(count_positions(each.spans) for each in scored)
+        report["environment_steps"] = max(report["environment_steps"], num_scored)
     return report | ({"wanted_return": wanted} if report and wanted is not None else {})
 
 

@@ -151,8 +151,7 @@ class PolicyEvaluator:
         self._goals = goals_of(until)
         self._baseline = baseline
         # Self-play trains against other opponents than those of its evaluation.
-        self._are_returns_comparable = not isinstance(task, SelfPlay)
-        is_watched = self._are_returns_comparable and self._goals.keys() == {"return"}
+        is_watched = not isinstance(task, SelfPlay) and self._goals.keys() == {"return"}
         self._target = self._goals["return"] if is_watched else None
 
     @property
@@ -211,12 +210,15 @@ class PolicyEvaluator:
             return {}
         metrics = self.task.metrics_of(episodes)
         check_goals(self._goals, metrics)
-        if self._are_returns_comparable:  # A random policy would cost steps of its own.
-            first = self.schedule.first_returns if self.schedule.has_seen_start else []
-            is_zero_sum = isinstance(self.task, IPPO) and all(abs(each) < 1e-6 for each in first)
-            known = {"return": fmean(first)} if first and not is_zero_sum else {}
-            self._baseline.set_scores("the start of training", known)
+        self._baseline.set_scores("the start of training", self._first_scores())
         return {**metrics, NUM_EPISODES: len(episodes.returns), **self._training_metrics()}
+
+    def _first_scores(self) -> dict[str, float]:
+        """Return a baseline from the first training episodes, which costs no further steps."""
+        first = self.schedule.first_returns if self.schedule.has_seen_start else []
+        averages_players = isinstance(self.task, IPPO) and not isinstance(self.task, SelfPlay)
+        do_all_policies_tie = averages_players and all(abs(each) < 1e-6 for each in first)
+        return {"return": fmean(first)} if first and not do_all_policies_tie else {}
 
     def evaluate(
         self, occasion: Occasion, num_epochs: float, must_end: Callable[[], bool] = lambda: False

@@ -39,7 +39,7 @@ from coterie.tasks.reinforcement.evaluation_schedule import Occasion
 from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.reinforcement.replay_task import ReplayCollector
 from coterie.tasks.reinforcement.segments import OnPolicyCollector
-from coterie.training.policy_evaluator import PolicyEvaluator
+from coterie.training.policy_evaluator import NUM_EPISODES, PolicyEvaluator
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.transport.control.messages import Evaluate, Scores
 from coterie.types import Batch
@@ -315,11 +315,15 @@ def _report(member: GroupMember, is_awaited: bool) -> EffectGenerator[None]:
     score = BestScore.of(metrics, wanted.best, wanted.num_steps, round(wanted.num_epochs, 3))
     is_best = score.beats(wanted.known_value) and score.beats(state.best_value)
     state.has_reached_goal = shared.evaluation.is_confirmed
+    alone_s = metrics[NUM_EPISODES] * metrics["length"] * state.step_s
+    waited_s = (yield NOW) - shared.began_s
     scores = Scores(
         round=shared.round,
         metrics=metrics,
-        baseline=(yield effects.ComputeMetrics(member.learner.baseline.scores, ())),
-        seconds=(yield NOW) - shared.began_s,
+        baseline=member.learner.baseline.scores(),
+        seconds=waited_s if is_awaited else alone_s / len(shared.holders),
+        alone_s=alone_s,
+        helpers=tuple(sorted(shared.holders - {member.name})),
         has_best_weights=is_best,
         snapshot_steps=None if is_awaited else wanted.num_steps,
     )

@@ -60,7 +60,8 @@ def end_rollouts_if_due(run: Run) -> None:
 
 
 def _is_stopped(run: Run) -> bool:
-    return bool(run.stop_reason or run.membership.leaving_names)
+    # After a limit, a leaving agent stays for the last evaluation.
+    return bool(run.stop_reason or (run.membership.leaving_names and not run.reached_limit()))
 
 
 def _is_time_up(run: Run) -> bool:
