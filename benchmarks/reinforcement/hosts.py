@@ -63,7 +63,7 @@ TASKS = {
     "acrobot": Task("Acrobot-v1", "ppo", -100, 0.4, (1, 4, 8, SB3), 100),
     "held-out": Task("InvertedDoublePendulum-v5", "ppo", 500, 0.5, (1, 4, 8, SB3), 100),
     "dqn": Task("Taxi-v4", "dqn", 0, 0.06, (1, 4), 100),
-    "game": Task(slow.TIC_TAC_TOE, "self-play", 0.7, 0.1, (1, 4), 400),
+    "game": Task(slow.GAME, "ippo", -20, 0.15, (1, 4), 200),
 }
 
 

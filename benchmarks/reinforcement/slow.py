@@ -9,17 +9,17 @@ from typing import Any
 
 import gymnasium
 
-TIC_TAC_TOE = "tic-tac-toe"
+GAME = "simple_speaker_listener_v4"
 num_steps = 0  # in this process
 
 
 def make(name: str, sleep_s: float = 0.0, counts: str = "") -> Any:
     """Create an environment. Each step adds a byte to this process's file in `counts`."""
     environment: Any
-    if name == TIC_TAC_TOE:
-        from pettingzoo.classic.tictactoe.tictactoe import raw_env
+    if name == GAME:
+        from mpe2.simple_speaker_listener_v4 import parallel_env
 
-        environment = raw_env()
+        environment = parallel_env()
     else:
         environment = gymnasium.make(name, disable_env_checker=True)
     step = environment.step
@@ -27,11 +27,10 @@ def make(name: str, sleep_s: float = 0.0, counts: str = "") -> Any:
 
     def slow_step(action: Any) -> Any:
         global num_steps
-        if action is not None:  # PettingZoo removes a finished player with this call.
-            num_steps += 1
-            if file:
-                file.write(b".")
-                time.sleep(sleep_s)
+        num_steps += 1
+        if file:
+            file.write(b".")
+            time.sleep(sleep_s)
         return step(action)
 
     environment.step = slow_step

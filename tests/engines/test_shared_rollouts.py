@@ -11,7 +11,7 @@ from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
-from coterie.runs.limits import INTERRUPTED, NOT_EVALUATED
+from coterie.runs.limits import INTERRUPTED, NOT_TRAINED
 from coterie.runs.log.audit import audit
 from coterie.tasks.reinforcement import Adam
 from coterie.training.learner import LearnerSetup
@@ -128,11 +128,18 @@ def test_untrusted_agents_do_not_evaluate():
     assert evaluators(run(ppo(), until={"steps": 1}, own=["b"])) == "b"
 
 
-def test_a_time_limit_ends_a_rollout_and_an_evaluation():
+def test_long_episodes_are_evaluated_before_a_time_limit():
+    task = coterie.PPO(partial(Counted, 110), num_environments=3, deterministic=True, **FEW_UPDATES)
+    result = run(task, until={"minutes": 0.5})
+    assert result.summary["metrics"]["episodes"] == 4
+    assert result.seconds < 37
+
+
+def test_a_time_limit_ends_a_rollout():
     slow = [Fault(name, 0.0, kind="slow", factor=20) for name in "abc"]
     result = run(ppo(num_environments=3), slow, until={"minutes": 0.1})
     assert Still.num_steps < 45
-    assert NOT_EVALUATED in [each["text"] for each in of_kind(result, "warning")]
+    assert NOT_TRAINED in [each["text"] for each in of_kind(result, "warning")]
     assert result.checkpoints
 
 

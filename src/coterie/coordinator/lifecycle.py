@@ -90,6 +90,7 @@ RECONNECT_TIMEOUT_S = 5.0  # and some round trips, until a restarted coordinator
 PROBE_GRACE_S = 0.5  # extra probing time for agents that are almost as fast as the first
 STRAGGLER_GRACE_S = 2.0  # An agent that misses the first group has to receive the state.
 GOODBYE_TIMEOUT_S = 3.0
+CLOSING_TIMEOUT_S = 300.0  # for simulators, which may have to return their licences
 
 
 def run_lifecycle(run: Run) -> Steps:
@@ -451,7 +452,7 @@ def finish(run: Run) -> Steps:
     run.is_ending = True
     if run.job.script is None:
         run.send_to_all(run.stop_message())
-        until_s = run.now_s + GOODBYE_TIMEOUT_S
+        until_s = run.now_s + (CLOSING_TIMEOUT_S if run.simulator else GOODBYE_TIMEOUT_S)
         yield Wait(lambda: not members or run.now_s > until_s, "agents to leave", lambda: members)
         return
     if run.is_suspending and not run.progress.script_end_reason:

@@ -25,6 +25,10 @@ NOT_EVALUATED = (
     "The run had to stop before its last policy was evaluated. Evaluate it with `coterie evaluate "
     "RUN --step latest`, or resume the run."
 )
+NOT_TRAINED = (
+    "The time limit has ended the run within its first rollout, so the policy is untrained. Raise "
+    "the limit, or lower `batch`."
+)
 
 
 def evaluation_time_s(until: Mapping[str, float], minutes: float) -> float:

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from coterie.machine.compute.torch_device import fork_random_state
 from coterie.machine.dependencies.torch_modules import device_of
+from coterie.runs.limits import evaluation_time_s
 from coterie.tasks.collecting import check_goals, goals_of
 from coterie.tasks.environments.make import is_array_native
 from coterie.tasks.multi_agent.algorithms import IPPO, SelfPlay
@@ -22,6 +23,7 @@ from coterie.tasks.reinforcement.base import STEPS_PER_EVALUATION, Reinforcement
 from coterie.tasks.reinforcement.episodes import SAMPLED, Episodes, Stepping
 from coterie.tasks.reinforcement.evaluation import (
     MIN_CONFIRMING,
+    MIN_EPISODES,
     Evaluation,
     EvaluationRules,
     Trial,
@@ -39,6 +41,7 @@ from coterie.training.random_state import RandomState
 
 MIN_BUDGET_STEPS = 500  # of a required evaluation
 UNWATCHED_INTERVAL_STEPS = 2_000
+TIME_MARGIN = 2.0  # Evaluation episodes may be longer than those of training.
 NUM_EPISODES = "episodes"  # the metric that shows the size of an evaluation
 
 
@@ -148,6 +151,9 @@ class PolicyEvaluator:
         self.schedule = EvaluationSchedule()
         self._model = model
         self._training_metrics = getattr(collector, "training_metrics", dict)
+        self._until = until
+        self._last_minutes: float | None = None  # of the run, at the last call of `is_last_chance`
+        self._had_last_chance = False
         self._goals = goals_of(until)
         self._baseline = baseline
         # Self-play trains against other opponents than those of its evaluation.
@@ -171,10 +177,27 @@ class PolicyEvaluator:
             interval_steps = min(interval_steps, UNWATCHED_INTERVAL_STEPS)
         return self.schedule.occasion(trained_steps, interval_steps, self._target)
 
+    def is_last_chance(self, minutes: float, step_s: float) -> bool:
+        """Return True once, if an evaluation must begin now to end within the run's time limit.
+
+        Call it before each rollout, with the run's minutes so far and the time of a step.
+        """
+        rollout_s = 60 * (minutes - (minutes if self._last_minutes is None else self._last_minutes))
+        self._last_minutes = minutes
+        limit = self._until.get("minutes", math.inf)
+        needed_s = TIME_MARGIN * MIN_EPISODES * self.schedule.expected_length * step_s
+        if self._had_last_chance or 60 * minutes + rollout_s < 60 * limit / 2:
+            return False
+        fits_afterwards = needed_s <= evaluation_time_s(self._until, limit)
+        self._had_last_chance = (
+            not fits_afterwards and 60 * (limit - minutes) < rollout_s + needed_s
+        )
+        return self._had_last_chance
+
     def begin(
-        self, occasion: Occasion, num_epochs: float, weights: Mapping[str, Tensor]
+        self, occasion: Occasion, num_epochs: float, weights: Mapping[str, Tensor], max_steps: float
     ) -> Evaluation:
-        """Take a snapshot of these weights, and return its evaluation."""
+        """Take a snapshot of these weights, and return an evaluation that fits `max_steps`."""
         task = self.task
         schedule = self.schedule
         schedule.add_training(self.training.take_ended())
@@ -189,8 +212,9 @@ class PolicyEvaluator:
         rules = EvaluationRules(
             self._goals,
             task.test_episodes,
-            budget_steps,
+            min(budget_steps, max_steps / TIME_MARGIN),
             confirming_steps=schedule.confirming_steps(trained_steps),
+            min_confirming=schedule.confirming_episodes(self._target),
             is_check=occasion == "check",
             spare_steps=schedule.spare_steps(trained_steps) if occasion == "check" else math.inf,
             expected_length=schedule.expected_length,
@@ -221,13 +245,17 @@ class PolicyEvaluator:
         return {"return": fmean(first)} if first and not do_all_policies_tie else {}
 
     def evaluate(
-        self, occasion: Occasion, num_epochs: float, must_end: Callable[[], bool] = lambda: False
+        self,
+        occasion: Occasion,
+        num_epochs: float,
+        get_left_s: Callable[[], float] = lambda: math.inf,
     ) -> dict[str, float]:
-        """Evaluate the learner's model without other agents."""
+        """Evaluate the learner's model without other agents, for as long as time is left."""
         player = self.player
-        evaluation = self.begin(occasion, num_epochs, self._model.state_dict())
+        max_steps = get_left_s() / self.copies.step_s if self.copies.step_s else math.inf
+        evaluation = self.begin(occasion, num_epochs, self._model.state_dict(), max_steps)
         try:
-            while not (evaluation.is_done or must_end()):
+            while not (evaluation.is_done or get_left_s() <= 0):
                 player.assign(player.trials or evaluation.open_trials(num_players=1)[:1])
                 player.step()
                 finished, num_steps = player.take_results()

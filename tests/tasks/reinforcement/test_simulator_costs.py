@@ -100,12 +100,20 @@ def test_a_check_ends_once_the_evidence_suffices():
     assert check([20, 1]) == (False, 8, False)  # A mean above the target may be luck.
 
 
-@pytest.mark.parametrize(("value", "is_reported"), [(9, True), (11, False)])
-def test_an_evaluation_that_runs_out_of_time_claims_no_target(value, is_reported):
+@pytest.mark.parametrize("value", [9, 11])
+def test_an_evaluation_that_runs_out_of_time_reports_nothing(value):
     evaluation = Evaluation(EvaluationRules({"return": 10}, 20, 500), Trial(0, 1, False))
     for trial in evaluation.open_trials(num_players=3):
         evaluation.add(trial, Episodes([value], [100]))
-    assert bool(evaluation.result()) == is_reported
+    assert evaluation.result() is None
+
+
+def test_rare_failures_in_training_ask_for_more_episodes():
+    schedule = EvaluationSchedule()
+    schedule.add_training([(25 + number % 5, 50) for number in range(92)])
+    assert schedule.confirming_episodes(target=45) == 5
+    schedule.add_training([(-170, 50)] * 8)
+    assert schedule.confirming_episodes(target=45) == 62
 
 
 def test_training_returns_decide_when_a_target_is_checked():

@@ -34,7 +34,7 @@ from coterie.config.best_metric import WantedWeights
 from coterie.errors import NonFiniteError
 from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.tasks.collecting import SharingCollector
-from coterie.tasks.reinforcement.evaluation import Trial
+from coterie.tasks.reinforcement.evaluation import MIN_EPISODES, Trial
 from coterie.tasks.reinforcement.evaluation_schedule import Occasion
 from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.reinforcement.replay_task import ReplayCollector
@@ -260,7 +260,10 @@ def _lead_rollout(
     if state.shared is not None and state.shared.evaluation.is_done:
         yield from _report(member, is_awaited=False)
     if order.wanted and not (state.shared or num_collected):
-        yield from _begin(member, evaluator.occasion(order.wanted.num_epochs), order.wanted)
+        if evaluator.is_last_chance(order.minutes, state.step_s / min(len(players), MIN_EPISODES)):
+            yield from _begin(member, "required", order.wanted, max_steps=0)
+        else:
+            yield from _begin(member, evaluator.occasion(order.wanted.num_epochs), order.wanted)
     num_left = max(0, num_steps - num_collected)
     assignments = assign_slice(state, evaluator, statuses, players, num_left)
     return assignments if num_left else _as_last(assignments)
@@ -275,7 +278,8 @@ def _lead_evaluation(
     record_statuses(state, evaluator, statuses, order.players)
     if state.shared is None:
         occasion = evaluator.occasion(order.wanted.num_epochs) if order.is_optional else "required"
-        yield from _begin(member, occasion, order.wanted)
+        per_s = sum(1 / each.step_s for each in statuses.values() if each.step_s) or math.inf
+        yield from _begin(member, occasion, order.wanted, (order.max_s or math.inf) * per_s)
     if state.shared is None or state.shared.evaluation.is_done or (yield NOW) >= until_s:
         yield from _report(member, is_awaited=True)
     assignments = assign_slice(state, evaluator, statuses, order.players, num_steps=0)
@@ -287,14 +291,17 @@ def _as_last(assignments: Mapping[str, Assignment]) -> dict[str, Assignment]:
 
 
 def _begin(
-    member: GroupMember, occasion: Occasion | None, wanted: WantedWeights
+    member: GroupMember,
+    occasion: Occasion | None,
+    wanted: WantedWeights,
+    max_steps: float = math.inf,
 ) -> EffectGenerator[None]:
     state = member.rollouts
-    if occasion is None or state.has_reached_goal:
+    if occasion is None or state.has_reached_goal or not wanted.num_steps:
         return
     with member.rewound():
         weights = member.learner.weight_views(member.constrained_params())
-        evaluation = _evaluator(member).begin(occasion, wanted.num_epochs, weights)
+        evaluation = _evaluator(member).begin(occasion, wanted.num_epochs, weights, max_steps)
     now_s = yield NOW
     state.shared = SharedEvaluation(
         evaluation, member.committed_round, wanted, now_s, {member.name}

@@ -51,7 +51,7 @@ from coterie.planner.partition.evaluation import divide_evaluation
 from coterie.runs.checkpoints.checkpoint import describe_layout
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.failure_rate import checkpoint_interval_s, failures_per_s
-from coterie.runs.limits import NOT_EVALUATED
+from coterie.runs.limits import NOT_EVALUATED, NOT_TRAINED
 from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.file_offers import OfferWeights
@@ -459,7 +459,8 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
     if run.simulator and not scores.metrics:
         request, results.awaited_evaluation = results.awaited_evaluation, None
         if request and not (request.is_optional or run.reached_goal()):
-            run.outbox.log(events.RunWarning(text=NOT_EVALUATED))
+            text = NOT_EVALUATED if run.progress.ledger.num_steps else NOT_TRAINED
+            run.outbox.log(events.RunWarning(text=text))
         return
     results.undivided_scores = scores if scores.batches else results.undivided_scores
     results.scores = scores

@@ -131,7 +131,8 @@ def _rollout_order(run: Run) -> messages.RolloutOrder | None:
     if not run.shares_rollouts:
         return None
     wanted = wanted_weights(run) if has_adaptive_evaluation(run) else None
-    return messages.RolloutOrder(players=trusted_players(run), wanted=wanted)
+    minutes = run.done()["minutes"] + len(run.progress.ledger.issued) * expected_round_s(run) / 60
+    return messages.RolloutOrder(players=trusted_players(run), wanted=wanted, minutes=minutes)
 
 
 def _plan_kept(

@@ -25,7 +25,13 @@ from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.file_data import copy_parts
 from coterie.runs.epoch_record import EpochRecord
-from coterie.runs.limits import INTERRUPTED, NOT_EVALUATED, ROLLOUT_GRACE_S, evaluation_time_s
+from coterie.runs.limits import (
+    INTERRUPTED,
+    NOT_EVALUATED,
+    NOT_TRAINED,
+    ROLLOUT_GRACE_S,
+    evaluation_time_s,
+)
 from coterie.runs.log import events
 from coterie.runs.recorder import MemoryEvents, RunEnd, RunRecorder
 from coterie.tasks.datasets.data_signature import describe_training
@@ -115,7 +121,7 @@ class SingleDeviceRun:
         if self._end_callbacks() or not is_scored:
             self._evaluate()
         if not (self._record.is_evaluated or run.is_interrupted):
-            run.warn(NOT_EVALUATED)
+            run.warn(NOT_EVALUATED if self.num_steps else NOT_TRAINED)
         if self._is_saved:
             run.log_written(wait=True)  # Only then is it known whether the write has failed.
         if not self._is_saved or run.write_error:
@@ -218,14 +224,22 @@ class SingleDeviceRun:
         if run.elapsed_s > self._stopping_since_s + ROLLOUT_GRACE_S:
             raise Aborted("the run has to stop")
 
-    def _must_end_evaluation(self) -> bool:
+    @property
+    def _minutes(self) -> float:
+        return self._record.trained.total_s(self.run.elapsed_s) / 60
+
+    def _evaluation_time_s(self) -> float:
         self.run.poll_requests()
-        minutes = self._record.trained.total_s(self.run.elapsed_s) / 60
-        return self.run.is_interrupted or evaluation_time_s(self.job.until, minutes) <= 0
+        if self.run.is_interrupted or not self.num_steps:
+            return 0.0
+        return evaluation_time_s(self.job.until, self._minutes)
 
     def _evaluate_if_worthwhile(self) -> None:
-        evaluator = self.learner.evaluator
-        occasion = evaluator.occasion(self._record.epochs_done) if evaluator else None
+        if (evaluator := self.learner.evaluator) is None:
+            return
+        occasion = evaluator.occasion(self._record.epochs_done)
+        if evaluator.is_last_chance(self._minutes, evaluator.copies.step_s):
+            occasion = "required"
         if occasion and self._is_adaptive and not self._stop_reason():
             self._log_committed()
             self._evaluate(occasion)
@@ -235,8 +249,7 @@ class SingleDeviceRun:
         if (evaluator := self.learner.evaluator) is None:
             return self.learner.score()
         return (
-            evaluator.evaluate(occasion, self._record.epochs_done, self._must_end_evaluation)
-            or None
+            evaluator.evaluate(occasion, self._record.epochs_done, self._evaluation_time_s) or None
         )
 
     def _evaluate(self, occasion: Occasion = "required") -> None:

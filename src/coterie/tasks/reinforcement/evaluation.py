@@ -35,6 +35,7 @@ class EvaluationRules:
     max_episodes: int  # unless a target has to be confirmed
     budget_steps: float
     confirming_steps: float = 0.0  # Short episodes are cheap, so a target needs more of them.
+    min_confirming: int = MIN_CONFIRMING  # episodes, which are more if failures are rare
     is_check: bool = False  # whether it only tests the targets, and may end without a result
     spare_steps: float = math.inf  # that may be spent before any result is known
     expected_length: float = 1.0
@@ -90,13 +91,8 @@ class Evaluation:
         episodes = self.episodes
         if self.is_confirmed:
             return episodes
-        if not self.is_done and self.rules.is_check:
-            return None
-        if not self.is_done:  # A time limit has ended it.
-            if self._greedy is None and episodes and self._margin(0.0) >= 0:
-                return None  # The run would claim a target that is not confirmed.
-            episodes = self._greedy or episodes
-            return episodes if episodes and len(episodes.returns) > 1 else None
+        if not self.is_done:  # The episodes that have ended in time would be the short ones.
+            return None if self.rules.is_check else self._greedy
         assert episodes is not None
         if self.rules.is_check:
             is_telling = len(episodes.returns) >= MIN_EPISODES and self._margin(0.0) < 0
@@ -117,12 +113,15 @@ class Evaluation:
         num = len(episodes.returns)
         is_full = num >= self._size(fmean(episodes.lengths))
         num_steps = sum(episodes.lengths)
-        if is_full and num >= MIN_CONFIRMING and num_steps >= rules.confirming_steps:
+        has_enough = is_full and num >= rules.min_confirming
+        if has_enough and num_steps >= rules.confirming_steps:
             num_errors = min(margin for least, margin in MARGINS.items() if num >= least)
+            if num < 2 * rules.min_confirming:
+                num_errors = max(1.0, num_errors)
             self.is_confirmed = self._margin(-num_errors) >= 0
         has_missed = is_full and self._margin(0.0) < 0
         if rules.is_check:  # More training settles a close call more cheaply than more episodes.
-            is_costly = is_full and num_steps >= MAX_OVERRUN * rules.budget_steps
+            is_costly = has_enough and num_steps >= MAX_OVERRUN * rules.budget_steps
             has_missed = has_missed or is_costly or self._margin(1.0) < 0
         self.is_done = self.is_confirmed or has_missed
         if self.is_done and not self.is_confirmed and self._may_sampling_win(episodes):

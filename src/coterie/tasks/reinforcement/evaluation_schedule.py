@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from statistics import fmean
+from statistics import fmean, median, quantiles
 from typing import Literal
 
-from coterie.tasks.reinforcement.evaluation import MIN_EPISODES
+from coterie.tasks.reinforcement.evaluation import MIN_CONFIRMING, MIN_EPISODES
 
 # These are fractions of the training steps.
 EVALUATION_FRACTION = 0.1
@@ -21,6 +21,8 @@ NEXT_APPROACH = 0.4
 MIN_RECENT, MAX_RECENT = 8, 100  # training episodes that describe the current policy
 CHEAP_STEPS = 1_500  # of a confirmation
 AMPLE_EPISODES = 100
+OUTLIER_RANGES = 5.0  # interquartile ranges below the median
+EXPECTED_FAILURES = 5  # among a confirmation's episodes, if they are as frequent as in training
 RECENT_STEPS = 2_000
 UNKNOWN_LENGTH = 1_000  # of an episode, until one has ended
 
@@ -35,6 +37,7 @@ class EvaluationSchedule:
     first_returns: list[float] = field(default_factory=list)
     returns: list[float] = field(default_factory=list)  # of the latest training episodes
     lengths: list[int] = field(default_factory=list)
+    history: list[float] = field(default_factory=list)  # more returns, which show rare failures
     spent_steps: int = 0  # by all evaluations
     # The remaining fields describe the last evaluation.
     evaluated_steps: int = 0  # of training before it
@@ -49,8 +52,9 @@ class EvaluationSchedule:
             if is_start and len(self.first_returns) < MAX_RECENT:
                 self.first_returns.append(value)
             self.returns.append(value)
+            self.history.append(value)
             self.lengths.append(length)
-        del self.returns[:-MAX_RECENT], self.lengths[:-MAX_RECENT]
+        del self.returns[:-MAX_RECENT], self.lengths[:-MAX_RECENT], self.history[:-MAX_RECENT]
         while len(self.returns) > MIN_RECENT and sum(self.lengths[1:]) >= RECENT_STEPS:
             del self.returns[0], self.lengths[0]
 
@@ -74,6 +78,20 @@ class EvaluationSchedule:
             CONFIRMING_FRACTION * trained_steps, AMPLE_EPISODES * self.expected_length
         )
         return min(EVALUATION_FRACTION * trained_steps, max(CHEAP_STEPS, ample_steps))
+
+    def confirming_episodes(self, target: float | None) -> int:
+        """Return enough episodes to show the rare, severe failures that training has shown.
+
+        A failure is severe if it loses more than training had to gain.
+        """
+        if target is None or len(self.history) < MIN_RECENT:
+            return MIN_CONFIRMING
+        low, middle, high = quantiles(self.history)
+        loss = max(OUTLIER_RANGES * (high - low), abs(target - median(self.first_returns)))
+        num_failures = sum(value < middle - loss for value in self.history)
+        if not num_failures:
+            return MIN_CONFIRMING
+        return min(AMPLE_EPISODES, EXPECTED_FAILURES * len(self.history) // num_failures)
 
     def routine_steps(self, trained_steps: int, target: float | None) -> float:
         """Return the steps that a routine evaluation may take now."""

@@ -623,6 +623,7 @@ class RolloutOrder(WireMessage):
 
     players: tuple[str, ...]  # the agents that may play evaluation episodes
     wanted: WantedWeights | None  # set if they may evaluate the weights with which they collect
+    minutes: NonNegative  # of the run, when the rollout is expected to begin
 
 
 class Block(WireMessage):
