@@ -124,6 +124,11 @@ def test_all_agents_normalise_with_the_same_statistics():
     assert all(torch.equal(first[key], other[key]) for other in others for key in first)
 
 
+def test_the_others_continue_without_a_simulator_that_hangs():
+    result = run(ppo(), [Fault("c", 3.0, kind="stuck")])
+    assert result.seconds < 27
+
+
 def test_untrusted_agents_do_not_evaluate():
     assert evaluators(run(ppo(), until={"steps": 1}, own=["b"])) == "b"
 

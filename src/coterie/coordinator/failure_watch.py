@@ -8,6 +8,7 @@ from typing import Any
 from coterie.coordinator.reconnects import ask_for_progress
 from coterie.coordinator.rounds.evaluate_and_save import find_successor
 from coterie.coordinator.rounds.regroup import is_silence_harmless
+from coterie.coordinator.rounds.schedule import expected_round_s
 from coterie.coordinator.set_aside import is_replaceable, resolve_abort, suspend
 from coterie.coordinator.state.agents import (
     ABSENCE_LIMIT_S,
@@ -184,6 +185,8 @@ class FailureWatch:
         return run.planning.is_asynchronous or any(seconds > STUCK_S for seconds in idle_s)
 
     def _is_stuck(self, agent: AgentRecord) -> bool:
+        if self._run.shares_rollouts:  # An operation is only a step or a few updates.
+            return agent.detector.computing_s > max(STUCK_S, 2 * expected_round_s(self._run))
         plan = self._run.planning.plan
         scores = self._run.results.scores
         return agent.detector.is_stuck(

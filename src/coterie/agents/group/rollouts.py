@@ -47,7 +47,8 @@ from coterie.types import Batch
 MAX_SENT_VALUES = 1 << 23  # in a rollout's observations; larger ones are trained on where they are
 UPDATES_AT_ONCE = 16  # between two signs of progress
 NUM_TIMED_STEPS = 16  # that replace the earlier estimate of a step's time
-BURST_S = 0.1  # of steps between two looks at the clock
+BURST_S = 0.1  # of steps in one effect, which makes virtual time cheaper
+IDLE_DECAY = 0.99  # of the step time in each round without steps, so that it is measured again
 NOW = effects.Now(awaits_device=False)
 
 Lead = Callable[[Mapping[str, Status]], EffectGenerator[dict[str, Assignment]]]
@@ -71,6 +72,8 @@ def share_rollout(member: GroupMember, work: RoundWork) -> EffectGenerator[Tenso
             yield from _train(member, work, collector.due_batches())  # while the others collect
         yield from _work(member, assignment.num_steps, until_s)
     num_own, state.num_collected = state.num_collected, 0
+    if not num_own:
+        state.step_s *= IDLE_DECAY
     parts = yield effects.Compute(partial(_as_learner, member, collector.take_parts), ())
     if isinstance(collector, ReplayCollector):
         others = yield from _gather(member, state.trainer, agents, parts)
@@ -166,8 +169,10 @@ def _work(member: GroupMember, num_steps: int, until_s: float) -> EffectGenerato
     num_taken = 0
     while (player.trials or num_steps) and (now_s < until_s or not num_taken):
         yield effects.PollCollective(None)  # It raises Aborted if the group has ended.
-        num_burst = int(min(BURST_S, until_s - now_s) / state.step_s) if state.step_s else 1
-        num_burst = max(1, min(NUM_TIMED_STEPS, num_burst))
+        num_burst = 1  # A real simulator may suddenly become slow.
+        if state.step_s and not member.times_input:
+            num_fitting = int(min(BURST_S, until_s - now_s) / state.step_s)
+            num_burst = max(1, min(NUM_TIMED_STEPS, num_fitting))
         if player.trials:
             num = yield effects.StepSimulators(partial(player.step, num_burst), ())
         else:

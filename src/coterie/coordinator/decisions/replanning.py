@@ -62,8 +62,8 @@ from coterie.world import Decision, Option, World
 
 FIRST_CAUSE = "first plan"
 SHARED_ROLLOUTS = (
-    "The agents collect each rollout together, each at its own speed, and synchronise their "
-    "parameters after it."
+    "The agents collect each rollout together, each at its own speed, and local SGD only "
+    "exchanges the parameters that were trained on it."
 )
 REPLAN_INTERVAL_S = 2.0
 MAX_BATCH_ERROR = 1.6  # of one agent against another, under timed rounds
@@ -85,6 +85,10 @@ def decide_plan(run: Run, cause: str) -> None:
         withdraw_guesses(run, unsafe)
         decision = _make_decision(run, plannable_world(run), cause)
     decision = with_fixed_rounds_reason(run, add_owners(run, decision))
+    if run.shares_rollouts and len(decision.chosen.shares) > 1:  # Their samples count in full.
+        decision = replace(decision, chosen=replace(decision.chosen, efficiency=1.0))
+        if cause == FIRST_CAUSE:
+            run.outbox.log(events.Note(text=SHARED_ROLLOUTS))
     log_decision_outcome(run)
     _warn_if_strategy_is_unused(run, decision)
     run.planning.decisions.append(decision)
