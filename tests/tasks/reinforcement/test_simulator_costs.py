@@ -146,3 +146,9 @@ def test_received_steps_keep_their_n_step_returns():
 def test_a_list_of_rewards_is_refused_with_a_remedy(algorithm):
     with pytest.raises(JobError, match="wrap it as a PettingZoo `ParallelEnv`"):
         validate_task(algorithm(partial(Still, reward=[1.0, 0.0])))
+
+
+def test_a_lack_of_licences_names_the_number_of_copies():
+    seats = [Still(), Still()]
+    with pytest.raises(JobError, match="`num_environments` to 2"):
+        validate_task(coterie.PPO(seats.pop))

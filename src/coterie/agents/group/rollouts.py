@@ -32,6 +32,7 @@ from coterie.agents.runtime import effects
 from coterie.agents.runtime.effects import EffectGenerator
 from coterie.config.best_metric import WantedWeights
 from coterie.errors import NonFiniteError
+from coterie.planner.partition.rollouts import SHORT_SLICE_S, SLOW_RATIO
 from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.tasks.collecting import SharingCollector
 from coterie.tasks.reinforcement.evaluation import MIN_EPISODES, Trial
@@ -48,7 +49,7 @@ MAX_SENT_VALUES = 1 << 23  # in a rollout's observations; larger ones are traine
 UPDATES_AT_ONCE = 16  # between two signs of progress
 NUM_TIMED_STEPS = 16  # that replace the earlier estimate of a step's time
 BURST_S = 0.1  # of steps in one effect, which makes virtual time cheaper
-IDLE_DECAY = 0.99  # of the step time in each round without steps, so that it is measured again
+IDLE_DECAY = 0.95  # of the step time in each round without steps, so that it is measured again
 NOW = effects.Now(awaits_device=False)
 
 Lead = Callable[[Mapping[str, Status]], EffectGenerator[dict[str, Assignment]]]
@@ -183,8 +184,10 @@ def _work(member: GroupMember, num_steps: int, until_s: float) -> EffectGenerato
         num_taken += num
         now_s = yield NOW
     if num_taken:
-        weight = min(1.0, num_taken / NUM_TIMED_STEPS) if state.step_s else 1.0
-        state.step_s += weight * ((now_s - began_s) / num_taken - state.step_s)
+        step_s = (now_s - began_s) / num_taken
+        has_slowed = step_s > SLOW_RATIO * state.step_s and now_s - began_s > SHORT_SLICE_S
+        weight = 1.0 if has_slowed or not state.step_s else min(1.0, num_taken / NUM_TIMED_STEPS)
+        state.step_s += weight * (step_s - state.step_s)
 
 
 def _act(collector: SharingCollector, min_steps: int, max_steps: int) -> int:

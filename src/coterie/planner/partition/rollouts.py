@@ -42,6 +42,8 @@ def plan_slice(
     {'a': 60, 'b': 30}
     >>> plan_slice(90, {"a": 1.0, "b": 1.0}, {"a": 30.0, "b": 0.0}, ()).steps
     {'a': 30, 'b': 60}
+    >>> plan_slice(2020, {"a": 0.01, "b": 1.0}, {"a": 0.0, "b": 0.0}, evaluating=["a"]).steps
+    {'a': 2000, 'b': 0}
     """
     fastest_s = min(filter(None, step_s.values()), default=0.0)
     short_s = max(SHORT_SLICE_S, MIN_SLICE_STEPS * fastest_s, *busy_s.values())
@@ -56,4 +58,8 @@ def plan_slice(
     limit_s = TOLERANCE * seconds
     if evaluating or not all(step_s[name] or busy_s[name] for name in step_s):
         limit_s = min(limit_s, short_s)
-    return Slice(apportion(num_steps, weights), limit_s)
+    steps = apportion(num_steps, weights)
+    fast = fast_agents({name: step_s[name] for name in steps if steps[name]})
+    for name in steps.keys() - set(fast):  # It must not begin a step that ends too late.
+        steps[name] = min(steps[name], int(limit_s * per_s[name]))
+    return Slice(steps, limit_s)

@@ -141,7 +141,16 @@ class SingleEnvironments:
         self._environments: list[Any] = []
         # Simulators are separate processes, so close them on garbage collection and at exit too.
         self._close = weakref.finalize(self, self._copies.give_back, self._environments)
-        self._environments.extend(self._start() for _ in range(num))
+        self._environments.append(self._start())
+        try:
+            while len(self._environments) < num:
+                self._environments.append(self._start())
+        except Exception as error:  # raised by the user's code
+            num_open = len(self._environments)
+            raise JobError(
+                f"Cannot create copy {num_open + 1} of {self._options.name}: {quoted(error)}. If "
+                f"its copies are limited, set the algorithm's `num_environments` to {num_open}."
+            ) from error
         first: _Description = self._copies.description
         self.players = first.players
         self._timeout_s = first.timeout_s
