@@ -69,7 +69,7 @@ def evaluators(result):
     return "".join(name for name, player in players.items() if "snapshot" in vars(player))
 
 
-@pytest.mark.parametrize(("make", "expected"), [(partial(ppo, deterministic=True), 8), (dqn, 12)])
+@pytest.mark.parametrize(("make", "expected"), [(partial(ppo, deterministic=True), 8), (dqn, 15)])
 def test_all_steps_train_or_evaluate_and_one_agent_makes_the_updates(make, expected):
     result = run(make())
     assert Still.num_steps == 2 * EPOCH + 6 * 10

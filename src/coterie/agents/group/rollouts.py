@@ -46,6 +46,8 @@ from coterie.transport.control.messages import Evaluate, Scores
 from coterie.types import Batch
 
 MAX_SENT_VALUES = 1 << 23  # in a rollout's observations; larger ones are trained on where they are
+MAX_REFRESHED_VALUES = 100_000  # parameters
+REFRESH_STEPS = 16  # of each agent
 UPDATES_AT_ONCE = 16  # between two signs of progress
 NUM_TIMED_STEPS = 16  # that replace the earlier estimate of a step's time
 BURST_S = 0.1  # of steps in one effect, which makes virtual time cheaper
@@ -66,29 +68,19 @@ def share_rollout(member: GroupMember, work: RoundWork) -> EffectGenerator[Tenso
     num_steps = sum(work.shares.leases[name].num_samples for name in agents)
     work.loss_sum = math.nan
     yield effects.ComputeMetrics(partial(_as_learner, member, collector.share, len(agents)), ())
-    lead = partial(_lead_rollout, member, num_steps)
-    while (assignment := (yield from _meet(member, agents, lead))).seconds:
-        until_s = (yield NOW) + assignment.seconds
-        if isinstance(collector, ReplayCollector) and collector.has_due_updates:
-            yield from _train(member, work, collector.due_batches())  # while the others collect
-        yield from _work(member, assignment.num_steps, until_s)
-    num_own, state.num_collected = state.num_collected, 0
-    if not num_own:
-        state.step_s *= IDLE_DECAY
-    parts = yield effects.Compute(partial(_as_learner, member, collector.take_parts), ())
     if isinstance(collector, ReplayCollector):
-        others = yield from _gather(member, state.trainer, agents, parts)
-        own = others.pop(member.name, None)
-        received = [part for each in others.values() for part in each]
-        collector.end_shared_rollout(num_steps, num_own, None if own is None else received)
+        num_own = yield from _fill_replay(member, work, collector, num_steps)
     else:
         assert isinstance(collector, OnPolicyCollector)
+        num_own, parts = yield from _collect(member, work, num_steps)
         shape = _evaluator(member).task.spaces.observation_shape
         if num_steps * math.prod(shape) <= MAX_SENT_VALUES:
             gathered = yield from _gather(member, state.trainer, agents, parts)
             parts = [part for each in gathered.values() for part in each]
         if parts:
             yield from _train(member, work, collector.batches(parts))
+    if not num_own:
+        state.step_s *= IDLE_DECAY
     learner.count_step()
     work.num_samples = max(1, num_own)
     work.num_steps = 1
@@ -113,6 +105,55 @@ def share_evaluation(member: GroupMember, order: Evaluate) -> EffectGenerator[No
 
 
 # -- every agent ----------------------------------------------------------------------------------
+
+
+def _collect(
+    member: GroupMember, work: RoundWork, num_steps: int
+) -> EffectGenerator[tuple[int, list[Any]]]:
+    """Work until the group has taken `num_steps`, and return this agent's count and parts."""
+    state = member.rollouts
+    collector = cast("SharingCollector", member.learner.collector)
+    lead = partial(_lead_rollout, member, num_steps)
+    while (assignment := (yield from _meet(member, work.shares.cohort, lead))).seconds:
+        until_s = (yield NOW) + assignment.seconds
+        if isinstance(collector, ReplayCollector) and collector.has_due_updates:
+            yield from _train(member, work, collector.due_batches())  # while the others collect
+        yield from _work(member, assignment.num_steps, until_s)
+    num_own, state.num_collected = state.num_collected, 0
+    return num_own, (yield effects.Compute(partial(_as_learner, member, collector.take_parts), ()))
+
+
+def _fill_replay(
+    member: GroupMember, work: RoundWork, collector: ReplayCollector, num_steps: int
+) -> EffectGenerator[int]:
+    """Add a round's steps to the trainer's replay buffer, and return the number of own steps.
+
+    A greedy policy repeats a mistake until it is updated, so a small Q-network is sent more often.
+    """
+    learner = member.learner
+    agents = work.shares.cohort
+    num_turns = 1
+    if _evaluator(member).task.spaces.is_discrete and member.layout.size <= MAX_REFRESHED_VALUES:
+        num_turns = max(1, num_steps // (REFRESH_STEPS * len(agents)))
+    total = 0
+    for turn in range(num_turns):
+        if turn and member.name == member.rollouts.trainer:
+            for name in (each for each in agents if each != member.name):
+                yield effects.SendTensor(name, learner.vector())
+        elif turn:
+            learner.load_vector(
+                (yield effects.ReceiveTensor(member.rollouts.trainer, learner.vector()))
+            )
+        size = (num_steps + turn) // num_turns
+        num_own, parts = yield from _collect(member, work, size)
+        others = yield from _gather(member, member.rollouts.trainer, agents, parts)
+        own = others.pop(member.name, None)
+        received = [part for each in others.values() for part in each]
+        collector.end_shared_rollout(size, num_own, None if own is None else received)
+        total += num_own
+    if member.name != member.rollouts.trainer and math.isnan(work.loss_sum):  # It has not trained.
+        learner.load_vector(member.global_params())
+    return total
 
 
 def _meet(member: GroupMember, agents: Sequence[str], lead: Lead) -> EffectGenerator[Assignment]:
