@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import shutil
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -45,7 +46,7 @@ GROUP_START_S = 10.0
 EPOCH_STEPS = 10_000
 MAX_STEPS = 200_000
 MAX_SB3_STEPS = 60_000  # A run that misses the target counts with the steps that it has taken.
-MAX_REAL_MINUTES = 9
+MAX_REAL_MINUTES = 9.5
 SB3 = 0  # stands for Stable-Baselines3 among the numbers of hosts
 
 
@@ -167,6 +168,8 @@ def run_command(case: dict[str, Any]) -> dict[str, Any]:
     task = TASKS[case["task"]]
     with tempfile.TemporaryDirectory() as runs, tempfile.TemporaryDirectory() as counts:
         job = job_of(task, case["hosts"], case["seed"], sleep_s=SLEEP_S, counts=counts)
+        job["root"] = str(Path(shutil.copy(slow.__file__, runs)).parent)
+        job["task"]["environment"]["call"] = "slow:make"
         job["until"]["minutes"] = MAX_REAL_MINUTES
         (path := Path(runs, "job.yaml")).write_text(json.dumps(job), "utf-8")
         done = run_module("coterie.cli", "train", str(path), "--runs", runs, "--json")
@@ -176,10 +179,10 @@ def run_command(case: dict[str, Any]) -> dict[str, Any]:
 
 
 def run_commands(cases: list[dict[str, Any]], results: Results) -> None:
-    """Run all commands with one host at once, and beside them two groups at a time."""
-    with ThreadPoolExecutor(len(TASKS)) as alone, ThreadPoolExecutor(2) as groups:
+    """Run all commands with one host at once, and beside them three groups at a time."""
+    with ThreadPoolExecutor(len(TASKS)) as alone, ThreadPoolExecutor(3) as groups:
         running = []
-        for case in sorted(cases, key=lambda case: case["hosts"]):
+        for case in sorted(cases, key=lambda case: case["hosts"] > 1):
             running.append((alone if case["hosts"] == 1 else groups).submit(run_command, case))
             time.sleep(START_S)  # Imports at the same time would slow each other down.
         results.add(each.result() for each in as_completed(running))

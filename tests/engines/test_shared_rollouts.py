@@ -89,12 +89,14 @@ def test_a_slow_agent_holds_nobody_up(slow):
 @pytest.mark.parametrize(
     "fault", [Fault("a", 3.0, 1.0), Fault("b", 8.5), Fault("", 3.0, 0.5, "coordinator")]
 )
+@pytest.mark.long
 def test_rollouts_and_evaluations_survive_a_loss(make, fault):
     result = run(make(), [fault])
     assert result.summary["metrics"]["episodes"] == 6
     assert result.seconds < 15
 
 
+@pytest.mark.long
 def test_training_continues_while_a_snapshot_confirms_the_target():
     result = run(ppo(), until={"return": 9, "epochs": 20})
     *_, scores = of_kind(result, "scores")
@@ -106,6 +108,7 @@ def test_training_continues_while_a_snapshot_confirms_the_target():
 
 @pytest.mark.parametrize("make", [ppo, dqn])
 @pytest.mark.parametrize("change", ["kill", "slow", "resume"])
+@pytest.mark.long
 def test_another_trainer_goes_on_to_reach_the_target(make, change):
     until = {"return": 9, "epochs": 20}
     if change == "resume":  # with fewer agents, and without the trainer
@@ -133,6 +136,7 @@ def test_untrusted_agents_do_not_evaluate():
     assert evaluators(run(ppo(), until={"steps": 1}, own=["b"])) == "b"
 
 
+@pytest.mark.long
 def test_long_episodes_are_evaluated_before_a_time_limit():
     task = coterie.PPO(partial(Counted, 110), num_environments=3, deterministic=True, **FEW_UPDATES)
     result = run(task, until={"minutes": 0.5})
@@ -192,6 +196,7 @@ def test_large_rollouts_are_trained_on_where_they_are(monkeypatch):
         (ppo, {"cut_off": (("b", "c"),)}),
     ],
 )
+@pytest.mark.long
 def test_every_algorithm_and_strategy_trains_and_evaluates(make, options):
     result = run(make(), [Fault("c", 1.0, kind="slow", factor=1.7)], **options)
     assert result.summary["metrics"]["episodes"] >= 4
