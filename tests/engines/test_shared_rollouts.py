@@ -11,10 +11,11 @@ from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
-from coterie.runs.limits import INTERRUPTED, NOT_EVALUATED
+from coterie.runs.limits import INTERRUPTED, NOT_TRAINED
 from coterie.runs.log.audit import audit
 from coterie.tasks.reinforcement import Adam
 from coterie.training.learner import LearnerSetup
+from coterie.transport.control.messages import Dismissal, LeaveRequest, Stop
 from coterie.world import Device, Link, World
 from tests.support.odd_worlds import Counted, Still
 from tests.support.small_games import Nim, Signs
@@ -68,7 +69,7 @@ def evaluators(result):
     return "".join(name for name, player in players.items() if "snapshot" in vars(player))
 
 
-@pytest.mark.parametrize(("make", "expected"), [(partial(ppo, deterministic=True), 8), (dqn, 12)])
+@pytest.mark.parametrize(("make", "expected"), [(partial(ppo, deterministic=True), 8), (dqn, 15)])
 def test_all_steps_train_or_evaluate_and_one_agent_makes_the_updates(make, expected):
     result = run(make())
     assert Still.num_steps == 2 * EPOCH + 6 * 10
@@ -88,12 +89,14 @@ def test_a_slow_agent_holds_nobody_up(slow):
 @pytest.mark.parametrize(
     "fault", [Fault("a", 3.0, 1.0), Fault("b", 8.5), Fault("", 3.0, 0.5, "coordinator")]
 )
+@pytest.mark.long
 def test_rollouts_and_evaluations_survive_a_loss(make, fault):
     result = run(make(), [fault])
     assert result.summary["metrics"]["episodes"] == 6
     assert result.seconds < 15
 
 
+@pytest.mark.long
 def test_training_continues_while_a_snapshot_confirms_the_target():
     result = run(ppo(), until={"return": 9, "epochs": 20})
     *_, scores = of_kind(result, "scores")
@@ -105,6 +108,7 @@ def test_training_continues_while_a_snapshot_confirms_the_target():
 
 @pytest.mark.parametrize("make", [ppo, dqn])
 @pytest.mark.parametrize("change", ["kill", "slow", "resume"])
+@pytest.mark.long
 def test_another_trainer_goes_on_to_reach_the_target(make, change):
     until = {"return": 9, "epochs": 20}
     if change == "resume":  # with fewer agents, and without the trainer
@@ -123,15 +127,28 @@ def test_all_agents_normalise_with_the_same_statistics():
     assert all(torch.equal(first[key], other[key]) for other in others for key in first)
 
 
+def test_the_others_continue_without_a_simulator_that_hangs():
+    result = run(ppo(), [Fault("c", 3.0, kind="stuck")])
+    assert result.seconds < 27
+
+
 def test_untrusted_agents_do_not_evaluate():
     assert evaluators(run(ppo(), until={"steps": 1}, own=["b"])) == "b"
 
 
-def test_a_time_limit_ends_a_rollout_and_an_evaluation():
+@pytest.mark.long
+def test_long_episodes_are_evaluated_before_a_time_limit():
+    task = coterie.PPO(partial(Counted, 110), num_environments=3, deterministic=True, **FEW_UPDATES)
+    result = run(task, until={"minutes": 0.5})
+    assert result.summary["metrics"]["episodes"] == 4
+    assert result.seconds < 37
+
+
+def test_a_time_limit_ends_a_rollout():
     slow = [Fault(name, 0.0, kind="slow", factor=20) for name in "abc"]
     result = run(ppo(num_environments=3), slow, until={"minutes": 0.1})
     assert Still.num_steps < 45
-    assert NOT_EVALUATED in [each["text"] for each in of_kind(result, "warning")]
+    assert NOT_TRAINED in [each["text"] for each in of_kind(result, "warning")]
     assert result.checkpoints
 
 
@@ -144,6 +161,18 @@ def test_an_interrupted_run_stops_soon_and_resumes(at_s):
     saved = result.checkpoints[-1]
     resumed = simulation(ppo(), resume=ResumeState(saved.files, saved.meta)).run()
     assert resumed.summary["steps"] == 4
+
+
+@pytest.mark.parametrize("at_s", [9.0, 2.1], ids=["last evaluation", "rollout"])
+def test_a_run_ends_although_an_agent_asks_to_leave(at_s):
+    engine = simulation(coterie.PPO(partial(Counted, 40), **FEW_UPDATES))
+    engine._schedule(at_s, lambda: engine._send_to_coordinator("c", LeaveRequest()))
+    engine._deliver = partial(unless_dismissed, engine._deliver)
+    assert engine.run(limit_s=40).summary["metrics"]["episodes"] == 6
+
+
+def unless_dismissed(deliver, name, message):
+    deliver(name, Stop(reason="", at_once=True) if isinstance(message, Dismissal) else message)
 
 
 def test_large_rollouts_are_trained_on_where_they_are(monkeypatch):
@@ -167,6 +196,7 @@ def test_large_rollouts_are_trained_on_where_they_are(monkeypatch):
         (ppo, {"cut_off": (("b", "c"),)}),
     ],
 )
+@pytest.mark.long
 def test_every_algorithm_and_strategy_trains_and_evaluates(make, options):
     result = run(make(), [Fault("c", 1.0, kind="slow", factor=1.7)], **options)
     assert result.summary["metrics"]["episodes"] >= 4

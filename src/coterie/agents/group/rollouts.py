@@ -32,22 +32,26 @@ from coterie.agents.runtime import effects
 from coterie.agents.runtime.effects import EffectGenerator
 from coterie.config.best_metric import WantedWeights
 from coterie.errors import NonFiniteError
+from coterie.planner.partition.rollouts import SHORT_SLICE_S, SLOW_RATIO
 from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.tasks.collecting import SharingCollector
-from coterie.tasks.reinforcement.evaluation import Trial
+from coterie.tasks.reinforcement.evaluation import MIN_EPISODES, Trial
 from coterie.tasks.reinforcement.evaluation_schedule import Occasion
 from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.reinforcement.replay_task import ReplayCollector
 from coterie.tasks.reinforcement.segments import OnPolicyCollector
-from coterie.training.policy_evaluator import PolicyEvaluator
+from coterie.training.policy_evaluator import NUM_EPISODES, PolicyEvaluator
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.transport.control.messages import Evaluate, Scores
 from coterie.types import Batch
 
 MAX_SENT_VALUES = 1 << 23  # in a rollout's observations; larger ones are trained on where they are
+MAX_REFRESHED_VALUES = 100_000  # parameters
+REFRESH_STEPS = 16  # of each agent
 UPDATES_AT_ONCE = 16  # between two signs of progress
 NUM_TIMED_STEPS = 16  # that replace the earlier estimate of a step's time
-BURST_S = 0.1  # of steps between two looks at the clock
+BURST_S = 0.1  # of steps in one effect, which makes virtual time cheaper
+IDLE_DECAY = 0.95  # of the step time in each round without steps, so that it is measured again
 NOW = effects.Now(awaits_device=False)
 
 Lead = Callable[[Mapping[str, Status]], EffectGenerator[dict[str, Assignment]]]
@@ -64,27 +68,19 @@ def share_rollout(member: GroupMember, work: RoundWork) -> EffectGenerator[Tenso
     num_steps = sum(work.shares.leases[name].num_samples for name in agents)
     work.loss_sum = math.nan
     yield effects.ComputeMetrics(partial(_as_learner, member, collector.share, len(agents)), ())
-    lead = partial(_lead_rollout, member, num_steps)
-    while (assignment := (yield from _meet(member, agents, lead))).seconds:
-        until_s = (yield NOW) + assignment.seconds
-        if isinstance(collector, ReplayCollector) and collector.has_due_updates:
-            yield from _train(member, work, collector.due_batches())  # while the others collect
-        yield from _work(member, assignment.num_steps, until_s)
-    num_own, state.num_collected = state.num_collected, 0
-    parts = yield effects.Compute(partial(_as_learner, member, collector.take_parts), ())
     if isinstance(collector, ReplayCollector):
-        others = yield from _gather(member, state.trainer, agents, parts)
-        own = others.pop(member.name, None)
-        received = [part for each in others.values() for part in each]
-        collector.end_shared_rollout(num_steps, num_own, None if own is None else received)
+        num_own = yield from _fill_replay(member, work, collector, num_steps)
     else:
         assert isinstance(collector, OnPolicyCollector)
+        num_own, parts = yield from _collect(member, work, num_steps)
         shape = _evaluator(member).task.spaces.observation_shape
         if num_steps * math.prod(shape) <= MAX_SENT_VALUES:
             gathered = yield from _gather(member, state.trainer, agents, parts)
             parts = [part for each in gathered.values() for part in each]
         if parts:
             yield from _train(member, work, collector.batches(parts))
+    if not num_own:
+        state.step_s *= IDLE_DECAY
     learner.count_step()
     work.num_samples = max(1, num_own)
     work.num_steps = 1
@@ -109,6 +105,55 @@ def share_evaluation(member: GroupMember, order: Evaluate) -> EffectGenerator[No
 
 
 # -- every agent ----------------------------------------------------------------------------------
+
+
+def _collect(
+    member: GroupMember, work: RoundWork, num_steps: int
+) -> EffectGenerator[tuple[int, list[Any]]]:
+    """Work until the group has taken `num_steps`, and return this agent's count and parts."""
+    state = member.rollouts
+    collector = cast("SharingCollector", member.learner.collector)
+    lead = partial(_lead_rollout, member, num_steps)
+    while (assignment := (yield from _meet(member, work.shares.cohort, lead))).seconds:
+        until_s = (yield NOW) + assignment.seconds
+        if isinstance(collector, ReplayCollector) and collector.has_due_updates:
+            yield from _train(member, work, collector.due_batches())  # while the others collect
+        yield from _work(member, assignment.num_steps, until_s)
+    num_own, state.num_collected = state.num_collected, 0
+    return num_own, (yield effects.Compute(partial(_as_learner, member, collector.take_parts), ()))
+
+
+def _fill_replay(
+    member: GroupMember, work: RoundWork, collector: ReplayCollector, num_steps: int
+) -> EffectGenerator[int]:
+    """Add a round's steps to the trainer's replay buffer, and return the number of own steps.
+
+    A greedy policy repeats a mistake until it is updated, so a small Q-network is sent more often.
+    """
+    learner = member.learner
+    agents = work.shares.cohort
+    num_turns = 1
+    if _evaluator(member).task.spaces.is_discrete and member.layout.size <= MAX_REFRESHED_VALUES:
+        num_turns = max(1, num_steps // (REFRESH_STEPS * len(agents)))
+    total = 0
+    for turn in range(num_turns):
+        if turn and member.name == member.rollouts.trainer:
+            for name in (each for each in agents if each != member.name):
+                yield effects.SendTensor(name, learner.vector())
+        elif turn:
+            learner.load_vector(
+                (yield effects.ReceiveTensor(member.rollouts.trainer, learner.vector()))
+            )
+        size = (num_steps + turn) // num_turns
+        num_own, parts = yield from _collect(member, work, size)
+        others = yield from _gather(member, member.rollouts.trainer, agents, parts)
+        own = others.pop(member.name, None)
+        received = [part for each in others.values() for part in each]
+        collector.end_shared_rollout(size, num_own, None if own is None else received)
+        total += num_own
+    if member.name != member.rollouts.trainer and math.isnan(work.loss_sum):  # It has not trained.
+        learner.load_vector(member.global_params())
+    return total
 
 
 def _meet(member: GroupMember, agents: Sequence[str], lead: Lead) -> EffectGenerator[Assignment]:
@@ -166,8 +211,10 @@ def _work(member: GroupMember, num_steps: int, until_s: float) -> EffectGenerato
     num_taken = 0
     while (player.trials or num_steps) and (now_s < until_s or not num_taken):
         yield effects.PollCollective(None)  # It raises Aborted if the group has ended.
-        num_burst = int(min(BURST_S, until_s - now_s) / state.step_s) if state.step_s else 1
-        num_burst = max(1, min(NUM_TIMED_STEPS, num_burst))
+        num_burst = 1  # A real simulator may suddenly become slow.
+        if state.step_s and not member.times_input:
+            num_fitting = int(min(BURST_S, until_s - now_s) / state.step_s)
+            num_burst = max(1, min(NUM_TIMED_STEPS, num_fitting))
         if player.trials:
             num = yield effects.StepSimulators(partial(player.step, num_burst), ())
         else:
@@ -178,8 +225,10 @@ def _work(member: GroupMember, num_steps: int, until_s: float) -> EffectGenerato
         num_taken += num
         now_s = yield NOW
     if num_taken:
-        weight = min(1.0, num_taken / NUM_TIMED_STEPS) if state.step_s else 1.0
-        state.step_s += weight * ((now_s - began_s) / num_taken - state.step_s)
+        step_s = (now_s - began_s) / num_taken
+        has_slowed = step_s > SLOW_RATIO * state.step_s and now_s - began_s > SHORT_SLICE_S
+        weight = 1.0 if has_slowed or not state.step_s else min(1.0, num_taken / NUM_TIMED_STEPS)
+        state.step_s += weight * (step_s - state.step_s)
 
 
 def _act(collector: SharingCollector, min_steps: int, max_steps: int) -> int:
@@ -260,7 +309,10 @@ def _lead_rollout(
     if state.shared is not None and state.shared.evaluation.is_done:
         yield from _report(member, is_awaited=False)
     if order.wanted and not (state.shared or num_collected):
-        yield from _begin(member, evaluator.occasion(order.wanted.num_epochs), order.wanted)
+        if evaluator.is_last_chance(order.minutes, state.step_s / min(len(players), MIN_EPISODES)):
+            yield from _begin(member, "required", order.wanted, max_steps=0)
+        else:
+            yield from _begin(member, evaluator.occasion(order.wanted.num_epochs), order.wanted)
     num_left = max(0, num_steps - num_collected)
     assignments = assign_slice(state, evaluator, statuses, players, num_left)
     return assignments if num_left else _as_last(assignments)
@@ -275,7 +327,8 @@ def _lead_evaluation(
     record_statuses(state, evaluator, statuses, order.players)
     if state.shared is None:
         occasion = evaluator.occasion(order.wanted.num_epochs) if order.is_optional else "required"
-        yield from _begin(member, occasion, order.wanted)
+        per_s = sum(1 / each.step_s for each in statuses.values() if each.step_s) or math.inf
+        yield from _begin(member, occasion, order.wanted, (order.max_s or math.inf) * per_s)
     if state.shared is None or state.shared.evaluation.is_done or (yield NOW) >= until_s:
         yield from _report(member, is_awaited=True)
     assignments = assign_slice(state, evaluator, statuses, order.players, num_steps=0)
@@ -287,14 +340,17 @@ def _as_last(assignments: Mapping[str, Assignment]) -> dict[str, Assignment]:
 
 
 def _begin(
-    member: GroupMember, occasion: Occasion | None, wanted: WantedWeights
+    member: GroupMember,
+    occasion: Occasion | None,
+    wanted: WantedWeights,
+    max_steps: float = math.inf,
 ) -> EffectGenerator[None]:
     state = member.rollouts
-    if occasion is None or state.has_reached_goal:
+    if occasion is None or state.has_reached_goal or not wanted.num_steps:
         return
     with member.rewound():
         weights = member.learner.weight_views(member.constrained_params())
-        evaluation = _evaluator(member).begin(occasion, wanted.num_epochs, weights)
+        evaluation = _evaluator(member).begin(occasion, wanted.num_epochs, weights, max_steps)
     now_s = yield NOW
     state.shared = SharedEvaluation(
         evaluation, member.committed_round, wanted, now_s, {member.name}
@@ -315,11 +371,15 @@ def _report(member: GroupMember, is_awaited: bool) -> EffectGenerator[None]:
     score = BestScore.of(metrics, wanted.best, wanted.num_steps, round(wanted.num_epochs, 3))
     is_best = score.beats(wanted.known_value) and score.beats(state.best_value)
     state.has_reached_goal = shared.evaluation.is_confirmed
+    alone_s = metrics[NUM_EPISODES] * metrics["length"] * state.step_s
+    waited_s = (yield NOW) - shared.began_s
     scores = Scores(
         round=shared.round,
         metrics=metrics,
-        baseline=(yield effects.ComputeMetrics(member.learner.baseline.scores, ())),
-        seconds=(yield NOW) - shared.began_s,
+        baseline=member.learner.baseline.scores(),
+        seconds=waited_s if is_awaited else alone_s / len(shared.holders),
+        alone_s=alone_s,
+        helpers=tuple(sorted(shared.holders - {member.name})),
         has_best_weights=is_best,
         snapshot_steps=None if is_awaited else wanted.num_steps,
     )
