@@ -107,6 +107,7 @@ def test_a_script_in_a_subfolder_keeps_the_working_folder(tmp_path, monkeypatch)
     assert objects["ConfigMap/a-code"].get("data").keys() == {"scripts.a.py", "lib.py"}
     assert "root: /app/scripts\n" in objects["ConfigMap/a-job"].get("data")["job.yaml"]
     done = run_deploy("kubernetes", "scripts/a.py", "--out=out", "--memory=1Gi", "conf/b.yaml")
-    assert (done.exit_code, "--code image" in done.output) == (2, True)
+    assert done.exit_code == 0
+    assert "Warning: the pods do not get conf/b.yaml" in done.output
     generate(out, "scripts/a.py", "--code image -- --config conf/b.yaml")
     assert '"/app/conf/"' in (out / "image/Containerfile").read_text()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import posixpath
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -92,8 +92,6 @@ def write_deployment(
         sources = {posixpath.normpath(f"{inner}/{name}"): text for name, text in sources.items()}
         # A script may add the working folder to its import path.
         sources |= read_modules(project, [n.removesuffix(".py").replace("/", ".") for n in sources])
-        if options.code == "files":
-            _check_arguments(work.job, project, sources)
         in_pod = posixpath.normpath(f"{CODE}/{inner}")
         work = replace(work, root=in_pod, starts_elsewhere=project != Path.cwd().resolve())
         root = str(project)
@@ -109,7 +107,9 @@ def write_deployment(
         contexts.append(code_context(Path(root).resolve(), out.resolve(), options.runs.resolve()))
     elif isinstance(work, Training) and options.code == "files" and sources:
         known = [Path(source), out, options.runs, *(Path(root, n) for n in (*sources, *data))]
-        work = replace(work, lacking_files=other_files(Path(root), known))
+        lacking = [*_lacking_arguments(work.job, Path(root), sources)]
+        lacking += [each for each in other_files(Path(root), known) if each not in lacking]
+        work = replace(work, lacking_files=lacking)
     name = to_name(options.name or name) + "-serve" * isinstance(work, Serving)
     image_name = options.image or f"localhost/{name if contexts else 'coterie'}:{__version__}"
     settings = _settings(replace(options, name=name, image=image_name), {**sources, **data}, needs)
@@ -184,16 +184,16 @@ def _project_folder(root: Path, options: KubernetesOptions) -> Path:
     return folder if is_project and options.code in ("files", "image") else root
 
 
-def _check_arguments(job: Job, project: Path, sources: Collection[str]) -> None:
-    """Raise JobError if a script's argument names a file that its ConfigMap would lack."""
+def _lacking_arguments(job: Job, project: Path, sources: Collection[str]) -> Iterator[str]:
+    """Yield the files that a script's arguments name, and that its ConfigMap lacks.
+
+    They cause only a warning, because such a file may be the output of an earlier run.
+    """
     for word in job.script.args if job.script else ():
         path = Path(word.rpartition("=")[2])
         is_inside = not path.anchor and ".." not in path.parts
         if is_inside and path.as_posix() not in sources and os.path.isfile(project / path):
-            raise JobError(
-                f"The script's arguments name {path}, but by default the pods get only Python "
-                "files. Pass --code image to include your folder."
-            )
+            yield path.as_posix()
 
 
 def _read_data(job: Job) -> dict[str, bytes]:
