@@ -42,6 +42,43 @@ def test_it_does_not_start_outside_slurm(tmp_path):
     assert b"Submit it with sbatch" in done.stderr
 
 
+def run_preamble(script, command, **variables):
+    """Run a batch script up to its first function, and then a command."""
+    preamble = script.partition("\nrequeue_after_loss_of()")[0]
+    variables |= {"SLURM_JOB_ID": "7", "COTERIE_HOST": "a"}
+    words = ["bash", "-c", f"{preamble}\n{command}"]
+    return subprocess.run(words, env=variables, capture_output=True, text=True)
+
+
+@pytest.mark.parametrize(("option", "exit_code"), [("--set=seed=5", 2), ("--minutes=9", 0)])
+def test_a_queued_job_does_not_train_a_later_deployment(tmp_path, option, exit_code):
+    write(tmp_path)
+    queued = (tmp_path / "train.sbatch").read_text()
+    write(tmp_path, option)
+    assert run_preamble(queued, "true").returncode == exit_code
+
+
+def test_each_task_of_an_array_has_its_own_run(tmp_path):
+    write(tmp_path, "--runs", tmp_path)
+    script = (tmp_path / "train.sbatch").read_text()
+    done = run_preamble(script, 'echo "$runs"', SLURM_ARRAY_TASK_ID="0")
+    assert done.stdout.strip() == str(tmp_path / "task-0")
+
+
+def test_srun_is_found_without_the_exported_path(tmp_path, monkeypatch):
+    (tmp_path / "srun").touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    write(tmp_path / "out")
+    done = run_preamble((tmp_path / "out/train.sbatch").read_text(), "type -ap srun")
+    assert str(tmp_path / "srun") in done.stdout
+
+
+@pytest.mark.parametrize("option", ["mem-per-cpu=2G", "--mem-per-gpu=2G"])
+def test_memory_is_requested_in_only_one_way(tmp_path, option):
+    write(tmp_path, f"--sbatch={option}")
+    assert (tmp_path / "train.sbatch").read_text().count("#SBATCH --mem") == 1
+
+
 @pytest.mark.skipif(not shutil.which("shellcheck"), reason="needs shellcheck")
 def test_shellcheck_finds_nothing(tmp_path):
     write(tmp_path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 import re
 import shlex
@@ -56,6 +57,7 @@ class Places:
     folder: Path  # holds the job file and the keys
     runs: Path
     working_folder: Path  # against which the job resolves relative paths
+    srun_path: str = ""
 
 
 def slurm_files(plan: Plan, allocation: Allocation, places: Places) -> dict[str, str]:
@@ -65,6 +67,8 @@ def slurm_files(plan: Plan, allocation: Allocation, places: Places) -> dict[str,
         raise JobError(unsupported("federation/cluster"))
     directives = [f"--job-name={job.name}", *_directives(plan, allocation)]
     variables = {**vars(places), "code": job.root, "memory_bytes": plan.limit_bytes or ""}
+    job_text = plan.job_text(job.root)
+    variables["job_digest"] = hashlib.sha256(job_text.encode()).hexdigest()[:16]
     lines = [
         "#!/bin/bash",
         *(f"#SBATCH {each}" for each in directives),
@@ -72,14 +76,17 @@ def slurm_files(plan: Plan, allocation: Allocation, places: Places) -> dict[str,
         *(f"{name}={_quoted(str(value))}" for name, value in variables.items()),
         Path(__file__).with_name("slurm_body.sh").read_text(),
     ]
-    return {SCRIPT_FILE: "\n".join(lines), "job.yaml": plan.job_text(job.root)}
+    return {SCRIPT_FILE: "\n".join(lines), "job.yaml": job_text}
 
 
 def _directives(plan: Plan, allocation: Allocation) -> Iterator[str]:
     per_node = max(1, allocation.gpus)
     memory_bytes = allocation.node_bytes(plan)
     yield from (f"--nodes={plan.num_agents // per_node}", f"--ntasks-per-node={per_node}")
-    yield from (f"--cpus-per-task={plan.needs.cores}", f"--mem={math.ceil(memory_bytes / MIB)}M")
+    yield f"--cpus-per-task={plan.needs.cores}"
+    # sbatch rejects --mem beside --mem-per-cpu or --mem-per-gpu.
+    if not any(each.removeprefix("--").startswith("mem-per-") for each in allocation.options):
+        yield f"--mem={math.ceil(memory_bytes / MIB)}M"
     if allocation.gpus:
         yield f"--gpus-per-node={allocation.gpus}"
     yield from (f"--time={allocation.minutes}", f"--signal=B:USR1@{SAVE_S}")

@@ -1,6 +1,13 @@
 
 set -u
 job=${SLURM_JOB_ID:?This script must run as a Slurm job. Submit it with sbatch.}
+# Slurm keeps a copy of this script, but not of the job file.
+if newest=$(grep -s ^job_digest= "$folder/train.sbatch") && [[ $newest != *="$job_digest" ]]; then
+  echo "A later deployment has replaced this job in $folder. Give each job its own --out." >&2
+  exit 2
+fi
+runs+=${SLURM_ARRAY_TASK_ID:+/task-$SLURM_ARRAY_TASK_ID}
+export PATH=$PATH${srun_path:+:${srun_path%/*}} # sbatch --export may leave out the user's PATH.
 # To use another network, such as InfiniBand, set COTERIE_HOST to this node's address in it.
 host=${COTERIE_HOST:-$(scontrol show node "$SLURMD_NODENAME" | sed -n 's/.*NodeAddr=\([^ ]*\).*/\1/p')}
 port=${COTERIE_PORT:-$((20000 + job % 10000))}

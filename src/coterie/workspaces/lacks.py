@@ -13,6 +13,7 @@ from coterie.workspaces.arguments import OF_SYSTEM
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.interpreter import distributions, probe
 from coterie.workspaces.messages import Admission, Findings
+from coterie.workspaces.observer import OF_LIBRARY
 from coterie.workspaces.tree import is_within, name_of, parents_of, path_of
 
 # Libraries look for programs, drivers and containers there.
@@ -87,6 +88,14 @@ class Lacks:
         above = next((each for each in parents_of(name) if each in home.state.initial), "")
         is_linked = above and home.state.initial[above].kind == "link"
         return bool(is_linked) and above not in self.received and path_of(name).exists()
+
+
+def users_path(path: str) -> str:
+    """Return the local form of a reported path if the user's own files are there, or else ""."""
+    here = _path_at_home(path)
+    is_of_machine = OF_SYSTEM.fullmatch(path) or OF_MACHINE.match(path)
+    is_of_library = "/." in path or OF_LIBRARY.search(path)
+    return "" if not here or is_of_machine or is_of_library or _is_installed(here) else here
 
 
 def _path_at_home(path: str) -> str:

@@ -110,9 +110,12 @@ def test_only_received_files_are_deleted_at_the_end(node):
         ("listdir('data')", True),
         ("path.exists('runs/old/events.jsonl')", True),
         ("path.exists('x')", False),
+        ("path.exists('../samples')", True),
+        ("path.exists('../x')", False),
     ],
 )
 def test_looking_for_a_withheld_file_stops_the_run(node, tmp_path, call, must_stop):
+    Path("../samples").mkdir()
     Path("runs/old").mkdir()
     Path("runs/old/events.jsonl").write_text('{"seq": 0, "time_s": 0}')
     workspace, start = node(offer := offer_with())
@@ -139,6 +142,21 @@ def test_reading_an_unsent_variable_is_reported(project, monkeypatch, given, mus
     monkeypatch.setenv(GIVEN_VARIABLE, given)
     ((stops, text),) = offer_with().judge("pi", Lacked(["LR"], []))
     assert (stops, "--env" in text) == (must_stop, True)
+
+
+@pytest.mark.parametrize("is_argument", [True, False])
+def test_a_folder_that_only_the_users_machine_has_is_reported(project, tmp_path, is_argument):
+    (samples := tmp_path / "samples").mkdir()
+    job = script_job(Path("train.py"), [f"--data={samples}"] * is_argument, {}, ["engine.kind=ray"])
+    lacked = Lacked([], [], [str(samples), str(tmp_path), "/etc/hosts", sys.executable])
+    ((stops, text),) = ProjectOffer(job, Path("runs/train")).judge("pi", lacked)
+    assert (stops, "samples" in text) == (is_argument, True)
+
+
+def test_a_file_outside_the_inputs_gets_the_plain_remedy(project):
+    lacked = Lacked([], [project_offer.name_of("notes.txt")])
+    ((_, text),) = offer_with("engine.inputs=[data]").judge("pi", lacked)
+    assert text.endswith("Send it with --input.")
 
 
 def test_a_missing_input_is_refused(project):

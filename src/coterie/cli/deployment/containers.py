@@ -122,13 +122,12 @@ class RestartOptions:
         if (folder := own.to_continue()) is None:
             return None
         if (summary := finished_summary(folder, own.job)) is not None:
-            write_output(
-                None,
-                [
-                    f"{folder} has already finished. Raise a limit in `until` to train further, or "
-                    "choose another name."
-                ],
-            )
+            remedy = "For a new run, add --set name=NAME."
+            if changes := ", ".join(own.changes_since(folder)):
+                raise JobError(f"{folder} finished before you changed {changes}. {remedy}")
+            if not own.job.script:
+                remedy = "Raise a limit in `until` to train further, or choose another name."
+            write_output(None, [f"{folder} has already finished, so nothing is trained. {remedy}"])
             exit_with_summary(summary, 0, write_output)
         return prepare_folder(folder)
 

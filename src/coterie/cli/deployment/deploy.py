@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 import sys
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -171,6 +172,7 @@ def slurm(
         from coterie.deploy.plan import Choice
         from coterie.deploy.slurm import SCRIPT_FILE, Allocation, Places, slurm_files
         from coterie.launch.protect_inputs import check_outputs
+        from coterie.runs.folder.job_runs import JobRuns
 
         is_weights = path.is_dir() or path.suffix in (".safetensors", ".gguf")
         if is_weights or not (path.exists() or path.suffix in JOB_SUFFIXES):
@@ -180,19 +182,25 @@ def slurm(
         num_agents = allocation.num_agents(job)
         awaited = Choice(num_agents, "because Slurm starts them together")
         plan = options.plan(job, num_agents, options.gpus > 0, awaited)
-        places = Places(sys.executable, out.resolve(), options.runs.resolve(), Path.cwd())
+        srun = shutil.which("srun") or ""
+        places = Places(sys.executable, out.resolve(), options.runs.resolve(), Path.cwd(), srun)
         files = slurm_files(plan, allocation, places)
         if options.force:  # Without it, only generated files are replaced.
             check_outputs([out / name for name in files], [path])
         write_folder(out, lambda keys: files, (), options.force)
-        run = places.runs / job.name
-        resumed = "already exists and will be resumed. For a new run, add --set name=NAME"
-        state = resumed if run.exists() else "is new"
+        run = JobRuns(plan.job, out / "job.yaml", places.runs).to_continue()
+        state = f"in {places.runs} is new"
+        if run and run.exists():
+            state = (
+                f"{run} already exists and will be resumed, unless it has finished. For a new run, "
+                "add --set name=NAME"
+            )
         lines = [
             *plan.describe(),
             allocation.describe(plan),
             f"Every node must be able to read {places.folder}, {job.root} and {places.python}.",
-            f"The run {run} {state}.",
+            f"The run {state}.",
+            "Until this job has ended, give other jobs another --out.",
             f"The job writes its own files in {places.working_folder}, and gets the environment "
             "variables that are set when you submit it.",
             f"Check it with: coterie deploy check {shlex.quote(str(out))}",

@@ -53,6 +53,7 @@ class Lacked(NamedTuple):
 
     variables: list[str]
     files: list[str]
+    absolute_paths: Sequence[str] = ()
 
 
 class NodeWorkspace:
@@ -83,7 +84,9 @@ class NodeWorkspace:
             roots=admission.roots,
             missing=missing,
             is_script=is_script,
-            watch_variables=watch if missing or admission.watched else {},
+            watch_variables=watch
+            if missing or (is_script and is_copy) or admission.watched
+            else {},
         )
         (self._folder / LOCATION_FILE).write_text(location.model_dump_json(), "utf-8")
         variables = job_variables(admission, location, os.environ.get("PYTHONPATH", ""))
@@ -135,7 +138,9 @@ class NodeWorkspace:
             forms = (name, *(f"{each}/" for each in parents_of(name)))
             return not missing.isdisjoint(map(key_of, forms))
 
-        return Lacked(findings.variables, [*filter(is_missing, names)])
+        around = [name for name in findings.absent if not tree.is_within(name, self._access.roots)]
+        files = [*dict.fromkeys([*filter(is_missing, names), *around])]
+        return Lacked(findings.variables, files, findings.absent_outside)
 
     def clear(self) -> None:
         """Delete the received files. What the job has written stays, as it may be unsent."""

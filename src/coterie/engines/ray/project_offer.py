@@ -31,6 +31,7 @@ from coterie.transport.fetch.files import BLOCK_BYTES, BlockServer
 from coterie.transport.fetch.shared_folder import name_files
 from coterie.workspaces import messages, repository, roles, tree
 from coterie.workspaces.consent import Consent
+from coterie.workspaces.lacks import users_path
 from coterie.workspaces.messages import Admission, Application, Entry, Terms
 from coterie.workspaces.packages import find_packages
 from coterie.workspaces.plan import Plan
@@ -102,6 +103,8 @@ class ProjectOffer:
         self._plan = plan_project(job)
         self._run_folder = run_folder.resolve()
         self._variables = declared_variables(job)
+        words = (word.rpartition("=")[2] for word in (job.script.args if job.script else ()))
+        self._named_paths = [name_of(word) for word in words if os.path.isabs(word)]
         self._written = WrittenFiles(Path.cwd(), run_folder / RECORDS_FOLDER)
         self._unsent_by_agent: dict[str, list[str]] = {}
         self._blocks = BlockServer()
@@ -156,16 +159,34 @@ class ProjectOffer:
         _, withheld = self._divide() if lacked.files else ({}, {})
         for name in lacked.files:
             missed = [n for n in withheld if is_within(n, [name]) or is_within(name, [n])]
-            if is_within(name, self._other_runs()):
+            if is_within(name, self._other_runs()) or self._outside_project(str(path_of(name))):
                 missed = [name]
             if missed and path_of(name).exists():
+                is_declared = is_within(name, self._plan.inputs)
+                remedy = self._plan.how_to_send if is_declared else "Send it with --input."
                 text = (
                     f"The script has looked for {self._plan.shown(missed)}, which the Ray node of "
-                    f"{agent} lacks. {self._plan.how_to_send}"
+                    f"{agent} lacks. {remedy}"
                 )
                 # Libraries list their output folder whenever they save.
                 is_saving = first_step_s(self._run_folder) and all(map(self._is_result, missed))
                 yield not is_saving, text
+        for name in filter(None, map(self._outside_project, lacked.absolute_paths)):
+            text = (
+                f"The script has looked for {path_of(name)}, which the Ray node of {agent} lacks. "
+                "Put it on every node, or use a relative path and send it with --input."
+            )
+            # Libraries also look for their own caches, which a node may lack.
+            yield is_within(name, self._named_paths), text
+
+    def _outside_project(self, path: str) -> str:
+        """Return a path's name if the user has files there, outside the project and the run."""
+        if not (here := users_path(path)):
+            return ""
+        name = name_of(here)
+        ours = [*self._plan.roots, name_of(self._run_folder)]
+        is_ours = is_within(name, ours) or any(is_within(each, [name]) for each in ours)
+        return "" if is_ours else name
 
     def _other_runs(self) -> list[str]:
         """Return the folders of earlier runs, which a plan counts as neither sent nor withheld."""

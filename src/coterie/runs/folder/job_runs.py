@@ -68,6 +68,24 @@ class JobRuns:
         is_usable = not self._is_in_run and self._is_own(self._stored.get(folder))
         return folder if is_usable else self._own_run()
 
+    def changes_since(self, folder: Path) -> list[str]:
+        """Return the keys and the script in which the job's training differs from a run's."""
+        stored = _read_job(folder / "job.yaml")
+        if stored is None or self.is_generated:
+            return []
+        values = _flatten(self.job.model_dump(by_alias=True))
+        unset = tuple(key for key, value in values.items() if value in (None, "auto"))
+        if self.job.script:
+            changes = [key for key in ("script.args", "seed") if _distance(stored, self.job, [key])]
+        else:  # A run fills in some of the values that its job leaves open.
+            different = _differences(stored, self.job, TRAINING_KEYS)
+            changes = [key.rstrip(".") for key in different if not key.startswith(unset)]
+        if stored.script and (script := self.job.script):
+            path = Path(self.job.root, script.path)
+            if path.is_file() and script.from_path(path, ()).digest != stored.script.digest:
+                changes.append(script.path)
+        return changes
+
     def recorded(self, resumed: Path | None) -> Job:
         """Return the job with the files by which its run will be found."""
         before = _read_job(resumed / "job.yaml") if resumed else None
@@ -169,13 +187,17 @@ def _read_job(path: Path) -> Job | None:
 
 def _distance(first: Job, second: Job, keys: Sequence[str]) -> int:
     """Count the values below these dotted keys in which two jobs differ."""
+    return len(_differences(first, second, keys))
+
+
+def _differences(first: Job, second: Job, keys: Sequence[str]) -> list[str]:
     ours, theirs = (_flatten(job.model_dump(by_alias=True)) for job in (first, second))
     for values in (ours, theirs):
         if values.get("knowledge.share.") == "auto":  # Earlier runs have stored the former default.
             values["knowledge.share."] = "trunk"
     starts = tuple(f"{key}." for key in keys)
     compared = (k for k in ours | theirs if k.startswith(starts) and not PINNED_KEYS.search(k))
-    return sum(ours.get(key) != theirs.get(key) for key in compared)
+    return [key for key in compared if ours.get(key) != theirs.get(key)]
 
 
 def _flatten(value: Any, prefix: str = "") -> dict[str, Any]:
