@@ -14,6 +14,7 @@ import re
 import runpy
 import shlex
 import sys
+from itertools import dropwhile
 
 import pytest
 import typer
@@ -154,7 +155,7 @@ def test_commands_are_valid(page):
         words = shlex.split(line, comments=True)
         paths = [word for word in words if re.match(r"(examples|benchmarks|tests)/", word)]
         assert [path for path in paths if not (ROOT / path).exists()] == [], line
-        program, *words = [word for word in words if not re.match(r"[A-Z_]+=", word)]
+        program, *words = dropwhile(re.compile(r"[A-Z_]+=").match, words)
         if program == "make":
             assert set(words) <= set(targets), line
         elif program == "coterie":
