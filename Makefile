@@ -265,7 +265,7 @@ test-kubernetes: libraries
 # Debian's Slurm with two nodes, in namespaces without a route out. This needs root.
 .PHONY: test-slurm
 test-slurm: libraries
-	tests/systems/slurm.sh env $(WITH_LIBRARIES) tests/systems/test_slurm.py
+	tests/systems/slurm.sh env WARM_START=off $(WITH_LIBRARIES) tests/systems/test_slurm.py
 
 # Python and the wheels for 64-bit ARM, under qemu-user.
 .PHONY: test-arm

@@ -13,7 +13,7 @@ from coterie.workspaces.arguments import OF_SYSTEM
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.interpreter import distributions, probe
 from coterie.workspaces.messages import Admission, Findings
-from coterie.workspaces.observer import OF_ACCOUNT, folder_identity
+from coterie.workspaces.observer import OF_ACCOUNT, OF_LIBRARY, folder_identity
 from coterie.workspaces.tree import is_within, name_of, parents_of, path_of
 
 # Libraries look for programs, drivers and containers there.
@@ -101,6 +101,15 @@ def _is_of_machine(path: str) -> bool:
     """Check for a path at which machines are expected to differ."""
     is_own = OF_ACCOUNT.match if path.startswith("~/.") else OF_SYSTEM.fullmatch
     return bool(is_own(path) or OF_MACHINE.match(path))
+
+
+def users_path(path: str) -> str:
+    """Return the local form of a reported path if the user's own files are there, or else ""."""
+    here = _path_at_home(path)
+    is_of_library = "/." in path or OF_LIBRARY.search(path)
+    if not here or _is_of_machine(path) or is_of_library or _is_installed(here):
+        return ""
+    return here
 
 
 def _path_at_home(path: str) -> str:
