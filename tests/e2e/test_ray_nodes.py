@@ -168,6 +168,15 @@ def test_a_script_gets_what_was_declared_or_stops(cluster, project):
     assert not [each for each in stored if b"s3cret" in each.read_bytes()]
 
 
+def test_a_result_beside_the_project_is_named(cluster, project):
+    script = project / "ddp.py"
+    script.write_text(f"{script.read_text()}Path('../beside.txt').write_text('result')\n")
+    devices = f"--set=engine.devices=[{cluster.bed.address_of(WORKER)}]"
+    output = run(cluster, project, "coterie", "run", "--engine=ray", "--ranks=1", devices, "ddp.py")
+    assert "beside.txt" in output
+    assert "outside the project folder" in output
+
+
 def test_a_lost_node_counts_as_a_failure_and_loses_no_sample(cluster, project):
     """This comes last, because the worker does not return."""
     slow = {"call": "shop:from_disk", "with": {"ms_per_sample": 5.0}}

@@ -27,6 +27,7 @@ import psutil
 
 from coterie.machine.files.open_files import flush_open_files
 from coterie.runs.folder.written_files import (
+    NODE_COPY_VARIABLE,
     UNWATCHED,
     Record,
     State,
@@ -213,8 +214,11 @@ class WriteWatcher:
         caches = [value for name, value in os.environ.items() if CACHE_VARIABLE.fullmatch(name)]
         folders = [tempfile.gettempdir(), "/dev", sys.prefix, *caches]
         expected = [self.files.project, *(Path(each).resolve() for each in folders if each)]
+        node_copy = os.environ.get(NODE_COPY_VARIABLE)  # It lies in the temporary folder.
         for path in map(Path, list(self._created) if self._is_main() else ()):
             is_elsewhere = not any(map(path.is_relative_to, expected))
+            if node_copy and path.is_relative_to(node_copy):
+                is_elsewhere = not path.is_relative_to(self.files.project)
             is_cache = any(UNWATCHED.fullmatch(p) or p in CACHE_FOLDERS for p in path.parts)
             if is_elsewhere and not is_cache and path.is_file():
                 self._withhold(path.as_posix(), ELSEWHERE)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from filelock import FileLock
 
-from coterie.runs.folder.written_files import key_of
+from coterie.runs.folder.written_files import NODE_COPY_VARIABLE, key_of
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.fetch.client import FetchClient
 from coterie.workspaces import messages, tree
@@ -79,19 +79,20 @@ class NodeWorkspace:
         watch = self._observer.variables(
             is_script and is_copy, admission.watched, admission.required
         )
+        may_lack = missing or (is_script and is_copy) or admission.watched
         location = Location(
             path=base,
             roots=admission.roots,
             missing=missing,
             is_script=is_script,
-            watch_variables=watch
-            if missing or (is_script and is_copy) or admission.watched
-            else {},
+            watch_variables=watch if may_lack else {},
         )
         (self._folder / LOCATION_FILE).write_text(location.model_dump_json(), "utf-8")
         variables = job_variables(admission, location, os.environ.get("PYTHONPATH", ""))
         folder = base / terms.folder if os.path.isdir(base / terms.folder) else self._folder
         variables |= {LOCATION_VARIABLE: str(self._folder / LOCATION_FILE), "PWD": str(folder)}
+        if is_copy:
+            variables[NODE_COPY_VARIABLE] = str(self._path.resolve())
         return Start(folder, str(base / terms.root), variables)
 
     def _receive(self, terms: Terms, request: Request) -> tuple[Admission, bool]:
