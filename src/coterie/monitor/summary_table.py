@@ -64,9 +64,21 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
         "folder": [text_of(summary, "folder")],
     }
     lines = {heading: ", ".join(filter(None, parts)) for heading, parts in rows.items()}
-    notes = [("note", text) for text in texts_of(summary, "notes")]
+    notes = [("note", text) for text in (*texts_of(summary, "notes"), _selection_note(summary))]
     notes += [("warning", text_of(each, "warning")) for each in summary.get("baseline") or ()]
     return [(heading, line) for heading, line in (*lines.items(), *notes) if line]
+
+
+def _selection_note(summary: Event) -> str:
+    """Say that a policy's return comes from the same episodes that have selected its weights."""
+    for best in summary.get("best") or ():
+        metrics = metrics_of(best)
+        if "return" in metrics and "episodes" in metrics:
+            return (
+                f"The best return was selected on {format_number(metrics['episodes'])} episodes, "
+                "so it may be too high. Measure it on new episodes with `coterie evaluate`."
+            )
+    return ""
 
 
 def _gain_text(summary: Event) -> str:
