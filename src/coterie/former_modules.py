@@ -169,6 +169,9 @@ RENAMED = {
     "serving.stages.generation_wire": "stages.generation.wire",
     "tasks.language_model.task": "tasks.fine_tuning",
     "tasks.multitask": "tasks.multi_task.task",
+    "launch.lending.asker": "launch.lending.work_poller",
+    "stages.post_training.cast": "stages.post_training.role_assignments",
+    "workspaces.visit": "workspaces.session",
 }
 # Each module, by any of its paths, and the former modules whose contents it holds. A leading dot
 # means the same package.

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.cli.machines import join_code
 from coterie.errors import JobError
-from coterie.launch.lending import asker, lent_devices, lent_process
+from coterie.launch.lending import lent_devices, lent_process, work_poller
 from coterie.launch.processes import stay
 from coterie.machine.compute import gpu_health, gpu_use
 from coterie.machine.compute.devices import Devices
@@ -148,7 +148,7 @@ def setup(tmp_path, monkeypatch):
     monkeypatch.setattr(lent_devices, "find_devices", Devices)
     for module, names in [
         (server, ["POLL_S"]),
-        (asker, ["POLL_S", "POOL_POLL_S"]),
+        (work_poller, ["POLL_S", "POOL_POLL_S"]),
         (stay, ["READ_S"]),
         (lent_devices, ["WATCH_S"]),
         (lent_agents, ["CLEAN_UP_S"]),
@@ -231,7 +231,7 @@ def test_a_device_moves_and_keeps_its_work_while_the_pool_restarts(setup):
     (first,) = setup.starts(1)
     assert first["arguments"][0] == "127.0.0.1:9"
     setup.pool.close()
-    setup.until(lambda: all(each.refusal for each in setup.machine._askers.values()))
+    setup.until(lambda: all(each.refusal for each in setup.machine._pollers.values()))
     setup.assignments = None
     setup.open_pool(setup.pool.endpoint)
     setup.exchange()

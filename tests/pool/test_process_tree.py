@@ -20,7 +20,7 @@ from coterie.machine.host.pause import lending_folder
 from coterie.machine.processes.parent_process import is_alive
 from coterie.pool import time_limit
 from coterie.pool.hosting import BACKGROUND_STOPPED, home_of
-from coterie.workspaces.visit import EXIT_FILE, Setup
+from coterie.workspaces.session import EXIT_FILE, Setup
 from tests.support import like_windows
 from tests.support.paused_pool import PausedPool, until
 from tests.support.private_network import SOURCES, private_network

@@ -26,7 +26,7 @@ Counts = tuple[int, ...]  # machines of each kind, in the order of the cluster f
 
 
 @dataclass(frozen=True)
-class Offer:
+class PricedMachines:
     """A combination of machines with its price and predicted goodput."""
 
     machines: Mapping[str, int]
@@ -46,9 +46,9 @@ class BudgetPlan:
     """The cheapest machines that are about as fast as the fastest ones within a budget."""
 
     budget_per_h: float
-    chosen: Offer
-    fastest: Offer
-    cheaper: tuple[Offer, ...]  # each clearly slower than the one before
+    chosen: PricedMachines
+    fastest: PricedMachines
+    cheaper: tuple[PricedMachines, ...]  # each clearly slower than the one before
     num_compared: int
     is_exhaustive: bool
 
@@ -96,7 +96,7 @@ def describe_budget_plan(plan: BudgetPlan) -> Iterator[str]:
     """Yield the lines that `coterie plan --budget` prints."""
     chosen = plan.chosen
 
-    def compared(other: Offer) -> str:
+    def compared(other: PricedMachines) -> str:
         change = other.goodput_per_s / chosen.goodput_per_s - 1
         return f"{other.describe()} ({change:+.0%})."
 
@@ -117,11 +117,11 @@ def describe_budget_plan(plan: BudgetPlan) -> Iterator[str]:
         yield f"Cheaper: {compared(offer)}"
 
 
-def _fastest(offers: Sequence[Offer]) -> Offer:
+def _fastest(offers: Sequence[PricedMachines]) -> PricedMachines:
     return min(offers, key=lambda o: (-o.goodput_per_s, o.price_per_h, sum(o.machines.values())))
 
 
-def _cheapest_of_the_fast(offers: Sequence[Offer]) -> Offer:
+def _cheapest_of_the_fast(offers: Sequence[PricedMachines]) -> PricedMachines:
     enough_per_s = (1 - TOLERANCE) * _fastest(offers).goodput_per_s
     fast = [offer for offer in offers if offer.goodput_per_s >= enough_per_s]
     return min(fast, key=lambda o: (o.price_per_h, -o.goodput_per_s, sum(o.machines.values())))
@@ -137,7 +137,7 @@ class _Search:
         self._kinds = cluster.machines
         self._tried: set[Counts] = set()
         self.limits = [_affordable(kind, budget_per_h) for kind in self._kinds]
-        self.offers: list[Offer] = []
+        self.offers: list[PricedMachines] = []
         self.refusal = f"The cheapest costs {min(kind.price_per_h for kind in self._kinds):g}."
 
     def predict(self, sets: Iterable[Counts]) -> None:
@@ -163,7 +163,7 @@ class _Search:
             for other in range(len(free)):
                 yield (filled := self._filled(filled, other, self._budget_per_h))
 
-    def improve(self, choose: Callable[[Sequence[Offer]], Offer]) -> None:
+    def improve(self, choose: Callable[[Sequence[PricedMachines]], PricedMachines]) -> None:
         """Predict the neighbours of the best combination until none is better."""
         before = None
         while self.offers and (best := choose(self.offers)) is not before:
@@ -188,7 +188,7 @@ class _Search:
     def _price(self, counts: Counts) -> float:
         return round(sum(n * k.price_per_h for n, k in zip(counts, self._kinds, strict=True)), 9)
 
-    def _offer(self, counts: Counts) -> Offer:
+    def _offer(self, counts: Counts) -> PricedMachines:
         pairs = list(zip(self._kinds, counts, strict=True))
         names = [name for kind, num in pairs for name in kind.names[:num]]
         world = self._request.build_world(self._cluster, names)
@@ -196,7 +196,9 @@ class _Search:
         option = result.decision.chosen
         run_s = min((each for each in result.until_s.values() if each is not None), default=None)
         machines = {kind.name: num for kind, num in pairs}
-        return Offer(machines, self._price(counts), option.goodput_per_s, option.strategy, run_s)
+        return PricedMachines(
+            machines, self._price(counts), option.goodput_per_s, option.strategy, run_s
+        )
 
 
 def _affordable(kind: MachineSpec, price_per_h: float) -> int:

@@ -18,7 +18,7 @@ from coterie.federation.messages import (
     Join,
     Leave,
     Notice,
-    Offer,
+    TermsOffer,
 )
 from coterie.federation.terms import Terms
 from coterie.machine.network.addresses import doctor_advice
@@ -51,7 +51,7 @@ class FederationConnection:
     def ask_terms(self) -> tuple[str, Terms]:
         """Return this guest's name and the federation's terms, or raise JoinError."""
         offer = self.receive()
-        if not isinstance(offer, Offer) or not SLUG.fullmatch(offer.name):
+        if not isinstance(offer, TermsOffer) or not SLUG.fullmatch(offer.name):
             raise JoinError(f"The server at {self._endpoint} sent no terms. Do not join it.")
         series = {release_series(version) for version in (offer.version, coterie.__version__)}
         if len(series) > 1 and UNKNOWN_VERSION not in series:
@@ -99,7 +99,7 @@ class FederationConnection:
                     "can need. Do not join it."
                 )
             elif not isinstance(message := self._decode(received), Notice):
-                if not (isinstance(message, Offer) and isinstance(self._greeting, Join)):
+                if not (isinstance(message, TermsOffer) and isinstance(self._greeting, Join)):
                     return message  # an offer comes twice if the first connection broke
             elif message.is_dismissal and not (while_waiting and message.text == RUN_IS_OVER):
                 raise JoinError(f"The federation dismissed this guest: {printable(message.text)}.")

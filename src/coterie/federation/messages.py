@@ -39,7 +39,7 @@ class FederationMessage(WireMessage):
 # -- to guests -------------------------------------------------------------------------------------
 
 
-class Offer(FederationMessage):
+class TermsOffer(FederationMessage):
     """The guest's name and the server's version. The payload holds the terms."""
 
     kind: Literal["offer"] = "offer"
@@ -150,7 +150,7 @@ FROM_GUEST: TypeAdapter[Any] = TypeAdapter(
     Annotated[AskTerms | Join | Leave | Update | Receipt | BudgetUsed | SecureStep, _BY_KIND]
 )
 TO_GUEST: TypeAdapter[Any] = TypeAdapter(
-    Annotated[Offer | Train | Evaluate | FinalModel | Notice | SecureStep, _BY_KIND]
+    Annotated[TermsOffer | Train | Evaluate | FinalModel | Notice | SecureStep, _BY_KIND]
 )
 
 

@@ -17,8 +17,8 @@ from coterie.federation.messages import (
     Join,
     Leave,
     Notice,
-    Offer,
     Refusal,
+    TermsOffer,
 )
 from coterie.federation.privacy_account import UNKNOWN
 from coterie.federation.roster import Roster, Wait
@@ -138,7 +138,9 @@ class NetworkLink:
     ) -> None:
         if isinstance(message, AskTerms):
             payload = self._terms.to_bytes()
-            self._send(connection, Offer(name=name, version=coterie.__version__, payload=payload))
+            self._send(
+                connection, TermsOffer(name=name, version=coterie.__version__, payload=payload)
+            )
         elif message.terms != self._digest:
             self._dismiss(connection, "its terms have changed. Join again to review them")
         else:

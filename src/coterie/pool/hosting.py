@@ -36,8 +36,8 @@ from coterie.workspaces.inside import Location
 from coterie.workspaces.offer import WorkspaceOffer
 from coterie.workspaces.overlay import installed_versions
 from coterie.workspaces.plan import place_in
+from coterie.workspaces.session import REPEAT_S, job_variables, repeat_until
 from coterie.workspaces.snapshot import private_snapshot
-from coterie.workspaces.visit import REPEAT_S, job_variables, repeat_until
 
 INCOMPLETE_FILE = "incomplete.json"  # in a job's folder, for the jobs after it
 CANCEL_S = 20.0  # in which a cancelled script must have begun to save

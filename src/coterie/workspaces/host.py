@@ -17,7 +17,7 @@ from coterie.workspaces import messages, notes
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.intake import Intake
 from coterie.workspaces.lacks import Lacks
-from coterie.workspaces.messages import Application, Findings, Offer, Status
+from coterie.workspaces.messages import Application, Findings, Status, WorkspaceChanges
 from coterie.workspaces.offer import WorkspaceOffer
 from coterie.workspaces.tree import Tree, is_within, item_at, name_of, scan, stamp_at
 
@@ -256,7 +256,7 @@ class WorkspaceHost:
         return messages.DISMISSED if visitor.is_dismissed else b""
 
     def _on_offer(self, agent: str, body: bytes) -> bytes:
-        offer = Offer.decode(body)
+        offer = WorkspaceChanges.decode(body)
         with self.lock:
             if offer.visit not in self.visitors or self.home.plan.kind == "built-in":
                 raise FetchError("The job has started again on another machine.")

@@ -174,7 +174,7 @@ class Status(Message, frozen=True):
     findings: Findings = Findings()  # since the last report
 
 
-class Offer(Message, frozen=True):
+class WorkspaceChanges(Message, frozen=True):
     """Changes of a machine's workspace. The response lists the blocks that are needed first."""
 
     visit: str

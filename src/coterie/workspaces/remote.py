@@ -22,7 +22,7 @@ from coterie.transport.fetch.download import Download
 from coterie.transport.fetch.files import BLOCK_BYTES
 from coterie.transport.fetch.shared_folder import is_code, is_hidden
 from coterie.workspaces import messages, roles, special_files, tree
-from coterie.workspaces.messages import Admission, Entry, Offer, Terms, entry_of
+from coterie.workspaces.messages import Admission, Entry, Terms, WorkspaceChanges, entry_of
 from coterie.workspaces.stored_paths import Relocation, path_in
 from coterie.workspaces.stored_records import StoredRecords
 
@@ -118,7 +118,7 @@ class RemoteWorkspace:
         if not due:
             return
         entries = {name: entry_of(self.path, name) for name in due}
-        offer = Offer(visit=visit, entries=entries).encode()
+        offer = WorkspaceChanges(visit=visit, entries=entries).encode()
         if blocks := self._request(messages.OFFERS, offer).result():
             self._upload(entries, {*blocks.decode().split()})
             if self._request(messages.OFFERS, offer).result():

@@ -28,7 +28,7 @@ MAX_SLACK_S = 60.0  # a limit, because the coordinator's orders wait during a wi
 MAX_WEIGHT = 1e30  # so that sums of weights stay finite
 
 
-class Offer(NamedTuple):
+class FragmentCopy(NamedTuple):
     """An agent's copy of a fragment, from which a new server can continue."""
 
     params_F: Tensor
@@ -36,7 +36,7 @@ class Offer(NamedTuple):
     verdicts: dict[str, list[tuple[int, bool]]]  # by agent: a push's round, and whether it counts
 
     @classmethod
-    def read(cls, fields: Mapping[str, Any]) -> Offer:
+    def read(cls, fields: Mapping[str, Any]) -> FragmentCopy:
         """Read an offer from a packet."""
         verdicts = {
             name: [(int(n), bool(is_counted)) for n, is_counted in each]
@@ -49,7 +49,7 @@ class Offer(NamedTuple):
 class HeldFragment:
     """One fragment of the global parameters, with its pushes and each agent's copy of it."""
 
-    def __init__(self, strategy: Strategy, layout: Layout, offer: Offer) -> None:
+    def __init__(self, strategy: Strategy, layout: Layout, offer: FragmentCopy) -> None:
         self.params_F = offer.params_F
         self.verdicts = offer.verdicts
         self.version = max(0, offer.version)
@@ -163,7 +163,7 @@ class FragmentMerger:
                 "ticket": packet["ticket"],
                 "answers": [0] * len(self._layouts()),
                 "merged_turn": int(packet["merged_turn"]),
-                "offers": [Offer.read(each) for each in packet["offers"] if is_valid],
+                "offers": [FragmentCopy.read(each) for each in packet["offers"] if is_valid],
             }
             if not is_valid:
                 reason = "It offered invalid global parameters."

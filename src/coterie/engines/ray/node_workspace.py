@@ -21,9 +21,9 @@ from coterie.workspaces.inside import LOCATION_FILE, Location
 from coterie.workspaces.messages import Admission, Application, Terms, content_digest
 from coterie.workspaces.observer import Observer
 from coterie.workspaces.remote import RemoteWorkspace, Request, own_copies
+from coterie.workspaces.session import job_variables
 from coterie.workspaces.startup import sitecustomize
 from coterie.workspaces.tree import parents_of, path_of
-from coterie.workspaces.visit import job_variables
 
 LOCATION_VARIABLE = "COTERIE_NODE_LOCATION"
 RECEIVED_FILE = ".received.json"  # appears in a workspace once it is complete

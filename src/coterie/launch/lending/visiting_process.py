@@ -14,18 +14,18 @@ from coterie.launch.lending.lent_process import MAX_LEAVE_S, Interpreter, LentPr
 from coterie.machine.processes.fork_client import agent_environment
 from coterie.machine.processes.python_command import module_command
 from coterie.workspaces.inside import EXIT_CANNOT_RUN
-from coterie.workspaces.visit import EXIT_FILE, OUTPUT_FILE, Setup, Visit
+from coterie.workspaces.session import EXIT_FILE, OUTPUT_FILE, Setup, WorkspaceSession
 
 COMMAND_MODULE = "coterie.launch.lending.command"
 DISMISSED_S = 20.0  # after which the processes of a job that has ended are killed
 
 
 class VisitingProcess:
-    """Behaves like a `LentProcess`. The devices of one machine share a visit."""
+    """Behaves like a `LentProcess`. The devices of one machine share a session."""
 
     def __init__(
         self,
-        visit: Visit,
+        session: WorkspaceSession,
         arguments: Sequence[str],
         max_threads: int,
         start: Callable[..., LentProcess],
@@ -33,7 +33,7 @@ class VisitingProcess:
     ) -> None:
         self.began_s = time.monotonic()
         self.is_leaving = False
-        self._visit = visit
+        self._session = session
         self._arguments = arguments
         self._max_threads = max_threads
         self._start = start
@@ -41,8 +41,8 @@ class VisitingProcess:
         self._exit_code: int | None = None
         self._error = ""
         self._is_script = is_script
-        self._awaited_file = visit.own_folder / f"awaited-{secrets.token_hex(4)}"
-        visit.users.add(self)
+        self._awaited_file = session.own_folder / f"awaited-{secrets.token_hex(4)}"
+        session.users.add(self)
 
     def pids(self) -> list[int]:
         return self._process.pids() if self._process else []
@@ -55,7 +55,7 @@ class VisitingProcess:
 
     def stop(self, deadline_s: float = MAX_LEAVE_S) -> None:
         self.is_leaving = True
-        self._visit.is_leaving |= all(each.is_leaving for each in self._visit.users)
+        self._session.is_leaving |= all(each.is_leaving for each in self._session.users)
         if self._process and self._exit_code is None:
             is_agent = not (self._is_command or self._awaited_file.exists())
             self._process.stop(deadline_s if is_agent else min(deadline_s, DISMISSED_S))
@@ -66,34 +66,34 @@ class VisitingProcess:
 
     def poll(self) -> int | None:
         """Return the exit code once the files are sent, or at once if the device is needed."""
-        visit = self._visit
-        if visit.is_dismissed:
+        session = self._session
+        if session.is_dismissed:
             self.stop(DISMISSED_S)
         if self._exit_code is None:
             self._exit_code = self._process.poll() if self._process else self._begin()
             if self._exit_code is not None:
                 if self._awaited_file.exists() and not self._is_command:
                     with suppress(OSError):  # The script's run has ended, but not its work.
-                        (visit.own_folder / EXIT_FILE).write_text(str(EXIT_TERMINATED), "ascii")
-                visit.users.remove(self)
-                if not visit.users:
-                    visit.end(has_succeeded=not self._exit_code)
-        return self._exit_code if visit.is_over or visit.users or self.is_leaving else None
+                        (session.own_folder / EXIT_FILE).write_text(str(EXIT_TERMINATED), "ascii")
+                session.users.remove(self)
+                if not session.users:
+                    session.end(has_succeeded=not self._exit_code)
+        return self._exit_code if session.is_over or session.users or self.is_leaving else None
 
     def last_words(self) -> str:
         return self._process.last_words() if self._process else self._error
 
     @property
     def _is_command(self) -> bool:
-        return bool(self._visit.setup and self._visit.setup.words)
+        return bool(self._session.setup and self._session.setup.words)
 
     def _begin(self) -> int | None:
-        error = self._visit.error
+        error = self._session.error
         if self.is_leaving:
             return EXIT_FAILED
-        if self._visit.setup and not error:
+        if self._session.setup and not error:
             try:
-                self._process = self._launch(self._visit.setup)
+                self._process = self._launch(self._session.setup)
             except (OSError, ValueError) as failure:
                 error = failure
         if error is None:
@@ -105,7 +105,7 @@ class VisitingProcess:
         options: dict[str, object] = {"folder": setup.folder} if setup.folder else {}
         awaited = {AWAITED_VARIABLE: str(self._awaited_file)} if self._is_script else {}
         if setup.words:
-            folder = self._visit.own_folder
+            folder = self._session.own_folder
             arguments = [COMMAND_MODULE, str(folder / EXIT_FILE), *setup.words]
             variables = {"PYTHONUNBUFFERED": "1", **setup.variables, **awaited}
             interpreter = Interpreter(setup.python, variables)

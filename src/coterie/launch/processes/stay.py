@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from coterie.launch.lending.asker import Asker, Discovery
 from coterie.launch.lending.lent_devices import (
     UNCHECKED,
     LentDevice,
@@ -25,6 +24,7 @@ from coterie.launch.lending.lent_devices import (
 )
 from coterie.launch.lending.lent_process import ForkServers, LentProcess
 from coterie.launch.lending.visiting_process import VisitingProcess
+from coterie.launch.lending.work_poller import Discovery, WorkPoller
 from coterie.launch.processes.gpu_agents import agent_names
 from coterie.machine.compute.memory_limit import own_limit_bytes, parse_size, share_bytes
 from coterie.machine.host import upgrade
@@ -47,7 +47,7 @@ from coterie.transport.pairing.exchange import Grant, Request
 from coterie.transport.pairing.store import PairingStore, StoredPairing
 from coterie.workspaces.inside import EXIT_CANNOT_RUN
 from coterie.workspaces.plan import workspaces_folder
-from coterie.workspaces.visit import Machine, Visit
+from coterie.workspaces.session import Machine, WorkspaceSession
 
 TICK_S = 0.25
 LEAVING_TICK_S = 0.05
@@ -93,10 +93,10 @@ class Work:
     title: str
     process: Process
 
-    def obeys(self, asker: Asker) -> bool:
-        """Return whether `asker` contacts the pool that assigned this work, at any address."""
-        is_same = asker.pool_id in ("", self.pool_id) or asker.endpoint == self.endpoint
-        return bool(self.pool_id) and asker.owner.id == self.owner.id and is_same
+    def obeys(self, poller: WorkPoller) -> bool:
+        """Return whether `poller` contacts the pool that assigned this work, at any address."""
+        is_same = poller.pool_id in ("", self.pool_id) or poller.endpoint == self.endpoint
+        return bool(self.pool_id) and poller.owner.id == self.owner.id and is_same
 
 
 class StayingMachine:
@@ -134,9 +134,11 @@ class StayingMachine:
         self._discovery: Discovery | None = None
         self._wake = threading.Event()
         self._owners: list[StoredPairing] = []
-        self._askers: dict[tuple[str, str], Asker] = {}  # by the pairing's ID and the endpoint
+        self._pollers: dict[
+            tuple[str, str], WorkPoller
+        ] = {}  # by the pairing's ID and the endpoint
         self._works: tuple[Work, ...] = ()  # Other threads read it, so it is only ever replaced.
-        self._visits: dict[Visit, str] = {}  # with their run IDs
+        self._sessions: dict[WorkspaceSession, str] = {}  # with their run IDs
         self._exits: dict[tuple[str, LentDevice], AgentExit] = {}
         self._retries: dict[tuple[str, LentDevice], tuple[float, float]] = {}  # delay and time
         self._reported: set[tuple[str, str]] = set()
@@ -147,7 +149,7 @@ class StayingMachine:
 
     @property
     def is_working(self) -> bool:
-        return bool(self._works) or any(each.is_sending for each in self._visits)
+        return bool(self._works) or any(each.is_sending for each in self._sessions)
 
     @property
     def is_preparing(self) -> bool:
@@ -173,13 +175,13 @@ class StayingMachine:
         try:
             if self._works:
                 self._tell("Waiting for the agents to save and leave. Ctrl-C kills them.")
-            while self._processes() or any(each.is_sending for each in self._visits):
+            while self._processes() or any(each.is_sending for each in self._sessions):
                 self.tick()
                 self._sleep()
         finally:
             for process in self._processes():
                 process.kill()
-            for each in (*self._askers.values(), self._discovery, self._servers):
+            for each in (*self._pollers.values(), self._discovery, self._servers):
                 if each is not None:
                     each.close()
 
@@ -196,34 +198,34 @@ class StayingMachine:
             for device in self._devices:
                 if not self._work_on(device):
                     device.read_idle_memory()
-        askers = [*self._askers.values()]
-        self._watch.update(self._owners, bool(self._works) or any(a.responds for a in askers))
+        pollers = [*self._pollers.values()]
+        self._watch.update(self._owners, bool(self._works) or any(a.responds for a in pollers))
         self._update_holds()
-        self._update_askers()
+        self._update_pollers()
         for work in self._works:
             self._supervise(work)
         self._prepare_devices()
         self._accept_offers()
-        if self._works or not self._askers or any(map(self._is_heard, self._askers.values())):
+        if self._works or not self._pollers or any(map(self._is_heard, self._pollers.values())):
             self._heard_s = now_s
         if self.is_retiring and not self.is_working:
             return False
         return bool(self._owners) and not (self._is_own and now_s > self._heard_s + POOL_GONE_S)
 
-    def _is_heard(self, asker: Asker) -> bool:
+    def _is_heard(self, poller: WorkPoller) -> bool:
         # A pool of another version replaces the process that lends its own machine.
-        return not asker.refusal or (asker.refusal.reason == "version" and not self._is_own)
+        return not poller.refusal or (poller.refusal.reason == "version" and not self._is_own)
 
-    def describe(self, asker: Asker) -> Request:
-        """Return this machine's request to a pool or run. The asker's thread calls this."""
-        owner = asker.owner
+    def describe(self, poller: WorkPoller) -> Request:
+        """Return this machine's request to a pool or run. The poller's thread calls this."""
+        owner = poller.owner
         size = owner.option("memory")
         limit = parse_size(size) if size else own_limit_bytes()
         has_files = self._is_own or bool(owner.option("root")) or _has_files(owner.folder)
         states = []
         for name, device in self._lent_to(owner).items():
             work = self._work_on(device)
-            is_elsewhere = work is not None and not work.obeys(asker)
+            is_elsewhere = work is not None and not work.obeys(poller)
             elsewhere = "working for a run outside this pool" if is_elsewhere else ""
             held = self._held[device] or (RETIRING if self.is_retiring and not work else "")
             visiting = work.process if work and not is_elsewhere else None
@@ -271,8 +273,8 @@ class StayingMachine:
         return int(owner.option("threads") or share)
 
     def _ask_now(self) -> None:
-        for asker in self._askers.values():
-            asker.ask_now()
+        for poller in self._pollers.values():
+            poller.ask_now()
 
     def _read_pairings(self) -> None:
         if (owners := self._store.pairings("owner")) != self._owners:
@@ -296,11 +298,11 @@ class StayingMachine:
             self._held = held
             self._ask_now()
 
-    def _update_askers(self) -> None:
+    def _update_pollers(self) -> None:
         discovered = self._discovery.endpoints if self._discovery else []
         wanted: dict[tuple[str, str], StoredPairing] = {}
         for owner in self._owners:
-            known = [each for each in self._askers.values() if each.owner == owner]
+            known = [each for each in self._pollers.values() if each.owner == owner]
             endpoints = [owner.endpoint] if owner.endpoint else [*discovered]
             if not owner.endpoint:  # Multicast is less reliable than an address that has worked.
                 endpoints += [each.endpoint for each in known if each.responds]
@@ -312,29 +314,29 @@ class StayingMachine:
                     if each.grant and each.responds
                     for port in each.grant.inviting_ports
                 ]
-                first = self._askers.get((owner.id, owner.endpoint))
+                first = self._pollers.get((owner.id, owner.endpoint))
                 if first and first.grant and first.grant.direct_endpoint:
                     endpoints.append(first.grant.direct_endpoint)
             wanted |= {(owner.id, endpoint): owner for endpoint in endpoints}
-        for key, asker in [*self._askers.items()]:
-            if wanted.get(key) != asker.owner:
-                self._askers.pop(key).close()
+        for key, poller in [*self._pollers.items()]:
+            if wanted.get(key) != poller.owner:
+                self._pollers.pop(key).close()
             else:
-                self._report_refusal(asker)
-        for key in wanted.keys() - self._askers.keys():
-            self._askers[key] = Asker(wanted[key], key[1])
-            self._askers[key].start(self.describe, self._wake.set)
+                self._report_refusal(poller)
+        for key in wanted.keys() - self._pollers.keys():
+            self._pollers[key] = WorkPoller(wanted[key], key[1])
+            self._pollers[key].start(self.describe, self._wake.set)
 
-    def _report_refusal(self, asker: Asker) -> None:
-        refusal = asker.refusal
-        key = (asker.owner.id, asker.endpoint)
+    def _report_refusal(self, poller: WorkPoller) -> None:
+        refusal = poller.refusal
+        key = (poller.owner.id, poller.endpoint)
         if refusal and refusal.reason in ("unknown", "wrong", "version"):
             if key not in self._reported:
                 self._tell(
                     str(refusal)
                     if refusal.reason == "version"
-                    else f"The run at {asker.endpoint} does not belong to {asker.owner.peer.name}, "
-                    "or the pairing has been revoked there."
+                    else f"The run at {poller.endpoint} does not belong to "
+                    f"{poller.owner.peer.name}, or the pairing has been revoked there."
                 )
             self._reported.add(key)
 
@@ -368,13 +370,13 @@ class StayingMachine:
         # The pairing of a pool's own machine changes with the pool's address.
         if not any(each.id == owner.id if self._is_own else each == owner for each in self._owners):
             return "the pairing has been changed or revoked"
-        askers = [each for each in self._askers.values() if each.owner.id == owner.id]
-        source = self._askers.get((owner.id, work.endpoint))
+        pollers = [each for each in self._pollers.values() if each.owner.id == owner.id]
+        source = self._pollers.get((owner.id, work.endpoint))
         if source and source.refusal and source.refusal.reason == "unknown" and not self._is_own:
             return f"{owner.peer.name} has revoked the pairing"
-        newest_s = max((each.granted_s for each in askers), default=0.0)
+        newest_s = max((each.granted_s for each in pollers), default=0.0)
         if work.pool_id:
-            pools = [each for each in askers if each.pool_id and work.obeys(each)]
+            pools = [each for each in pollers if each.pool_id and work.obeys(each)]
             grant = max(pools, key=lambda each: each.granted_s).grant if pools else None
             if grant is None or grant.assignments is None:
                 return ""
@@ -384,9 +386,9 @@ class StayingMachine:
             wanted = [(lent.get(each.device), each.run_id) for each in grant.assignments]
             is_kept = (work.devices[0], work.run_id) in wanted
             return "" if is_kept else "the pool has taken the device from it"
-        heard_s = [a.granted_s for a in askers if a.grant and a.grant.run_id == work.run_id]
+        heard_s = [a.granted_s for a in pollers if a.grant and a.grant.run_id == work.run_id]
         replaced_s = max([work.process.began_s, *heard_s]) + REPLACED_AFTER_S
-        is_replaced = any(each.granted_s > replaced_s for each in askers)
+        is_replaced = any(each.granted_s > replaced_s for each in pollers)
         return f"{owner.peer.name} has started other work instead" if is_replaced else ""
 
     def _record_exit(
@@ -429,68 +431,68 @@ class StayingMachine:
             each not in ("", UNCHECKED) for each in self._held.values()
         ):
             self._servers.close()
-        for asker in self._askers.values():
-            for device in self._lent_to(asker.owner).values() if asker.pool_id else ():
-                if asker.responds and self._is_free(device):
+        for poller in self._pollers.values():
+            for device in self._lent_to(poller.owner).values() if poller.pool_id else ():
+                if poller.responds and self._is_free(device):
                     self._servers.get()
                     if device.flops is None:
-                        device.measure(self._folder, self._servers, self._num_threads(asker.owner))
+                        device.measure(self._folder, self._servers, self._num_threads(poller.owner))
 
     def _is_free(self, device: LentDevice) -> bool:
         return not (
             self.is_retiring or self._held[device] or device.measuring or self._work_on(device)
         )
 
-    def _may_join(self, device: LentDevice, run_id: str, asker: Asker) -> bool:
+    def _may_join(self, device: LentDevice, run_id: str, poller: WorkPoller) -> bool:
         now_s = time.monotonic()
         if (retry := self._retries.get((run_id, device))) is not None:
-            is_due = asker.responds and asker.granted_s >= retry[1]
+            is_due = poller.responds and poller.granted_s >= retry[1]
         else:
-            is_due = now_s < asker.granted_s + OFFER_LIFETIME_S
+            is_due = now_s < poller.granted_s + OFFER_LIFETIME_S
         return is_due and self._is_free(device)
 
     def _accept_offers(self) -> None:
         # A pool that has moved counts only at its newest address.
-        by_age = sorted(self._askers.values(), key=lambda each: each.granted_s)
+        by_age = sorted(self._pollers.values(), key=lambda each: each.granted_s)
         pools = {(each.owner.id, each.pool_id): each for each in by_age if each.pool_id}
         is_idle = not self._is_own
-        for asker in pools.values():
-            lent = self._lent_to(asker.owner)
-            for assignment in (asker.grant and asker.grant.assignments) or ():
-                is_idle = is_idle and not asker.responds
+        for poller in pools.values():
+            lent = self._lent_to(poller.owner)
+            for assignment in (poller.grant and poller.grant.assignments) or ():
+                is_idle = is_idle and not poller.responds
                 if (device := lent.get(assignment.device)) and not self._held[device]:
                     self._servers.get(assignment.is_language_model)  # while an agent still leaves
-                    if self._may_join(device, assignment.run_id, asker):
-                        self._join_job(asker, assignment, device)
-        for asker in by_age if is_idle else ():
-            if (grant := asker.grant) and asker.responds and not (grant.is_pool or self._works):
-                self._join_run(asker, grant)
+                    if self._may_join(device, assignment.run_id, poller):
+                        self._join_job(poller, assignment, device)
+        for poller in by_age if is_idle else ():
+            if (grant := poller.grant) and poller.responds and not (grant.is_pool or self._works):
+                self._join_run(poller, grant)
 
-    def _join_run(self, asker: Asker, grant: Grant) -> None:
-        owner = asker.owner
+    def _join_run(self, poller: WorkPoller, grant: Grant) -> None:
+        owner = poller.owner
         lent = self._lent_to(owner).values()
-        devices = [each for each in lent if self._may_join(each, grant.run_id, asker)]
+        devices = [each for each in lent if self._may_join(each, grant.run_id, poller)]
         if devices and not any(each.measuring for each in lent):
-            title = f"the run of {owner.peer.name} at {asker.endpoint}"
-            arguments = [*JOIN_ARGUMENTS, asker.endpoint, *owner.arguments]
+            title = f"the run of {owner.peer.name} at {poller.endpoint}"
+            arguments = [*JOIN_ARGUMENTS, poller.endpoint, *owner.arguments]
             variables = {**environment_for(devices), RELAUNCH_KEY_VARIABLE: grant.key}
             start = partial(LentProcess, arguments, variables, owner.folder or ".", title)
-            self._start(asker, grant.run_id, devices, title, start)
+            self._start(poller, grant.run_id, devices, title, start)
 
-    def _join_job(self, asker: Asker, assignment: Assignment, device: LentDevice) -> None:
-        owner = asker.owner
+    def _join_job(self, poller: WorkPoller, assignment: Assignment, device: LentDevice) -> None:
+        owner = poller.owner
         devices = [device]
         if assignment.num_devices > 1:
-            offered = (asker.grant and asker.grant.assignments) or ()
+            offered = (poller.grant and poller.grant.assignments) or ()
             names = [each.device for each in offered if each.run_id == assignment.run_id]
             devices = [
                 d for n, d in self._lent_to(owner).items() if n in names and self._is_free(d)
             ]
             if len(devices) < assignment.num_devices:
                 return
-        asker = self._best_route(asker, assignment.port)
+        poller = self._best_route(poller, assignment.port)
         name = assignment.agent or assignment.device
-        arguments = [*JOIN_ARGUMENTS, asker.beside(assignment.port)]
+        arguments = [*JOIN_ARGUMENTS, poller.beside(assignment.port)]
         arguments += [each for each in owner.arguments if each != "--all-gpus"]
         arguments += [f"--name={name}", f"--threads={self._num_threads(owner)}"]
         folder = owner.folder
@@ -509,29 +511,31 @@ class StayingMachine:
         def start() -> Process:
             if assignment.workspace is None:
                 return launch(arguments)
-            visit = self._visit(asker, assignment.run_id, assignment.workspace, name)
+            session = self._open_session(poller, assignment.run_id, assignment.workspace, name)
             num_threads = self._num_threads(owner)
-            return VisitingProcess(visit, arguments, num_threads, launch, assignment.is_script)
+            return VisitingProcess(session, arguments, num_threads, launch, assignment.is_script)
 
-        self._start(asker, assignment.run_id, devices, title, start)
+        self._start(poller, assignment.run_id, devices, title, start)
 
-    def _best_route(self, asker: Asker, port: int) -> Asker:
+    def _best_route(self, poller: WorkPoller, port: int) -> WorkPoller:
         """Avoid a tunnel if a run's port is open, because only then can its agents connect."""
-        owner = asker.owner
-        direct = asker.grant and self._askers.get((owner.id, asker.grant.direct_endpoint))
+        owner = poller.owner
+        direct = poller.grant and self._pollers.get((owner.id, poller.grant.direct_endpoint))
         if not direct:
-            return asker
+            return poller
         if direct.responds and dial({"run": direct.beside(port)}, DIAL_S)["run"]:
             return direct
-        return self._askers[owner.id, owner.endpoint]
+        return self._pollers[owner.id, owner.endpoint]
 
-    def _visit(self, asker: Asker, run_id: str, access: WorkspaceAccess, name: str) -> Visit:
-        """Return this machine's visit to a job's workspace, which begins if there is none."""
-        self._visits = {each: run for each, run in self._visits.items() if not each.is_over}
-        for visit, run in self._visits.items():
-            if run == run_id and not visit.is_leaving:
-                return visit
-        owner = asker.owner
+    def _open_session(
+        self, poller: WorkPoller, run_id: str, access: WorkspaceAccess, name: str
+    ) -> WorkspaceSession:
+        """Return this machine's session for a job's workspace, and start one if there is none."""
+        self._sessions = {each: run for each, run in self._sessions.items() if not each.is_over}
+        for session, run in self._sessions.items():
+            if run == run_id and not session.is_leaving:
+                return session
+        owner = poller.owner
         machine = Machine(
             workspaces_folder(self._folder),
             Path(owner.folder),
@@ -539,15 +543,15 @@ class StayingMachine:
             "--accept-code" in owner.arguments,
             access.own_token if self._is_own else "",
         )
-        endpoint = asker.beside(access.port)
-        visit = Visit(FetchClient(endpoint, JoinKey.parse(access.key), name), machine)
-        self._visits[visit] = run_id
-        threading.Thread(target=visit.run, args=(self._wake.set,), daemon=True).start()
-        return visit
+        endpoint = poller.beside(access.port)
+        session = WorkspaceSession(FetchClient(endpoint, JoinKey.parse(access.key), name), machine)
+        self._sessions[session] = run_id
+        threading.Thread(target=session.run, args=(self._wake.set,), daemon=True).start()
+        return session
 
     def _start(
         self,
-        asker: Asker,
+        poller: WorkPoller,
         run_id: str,
         devices: Sequence[LentDevice],
         title: str,
@@ -555,8 +559,12 @@ class StayingMachine:
     ) -> None:
         self._tell(f"Joining {title}.")
         try:
-            work = Work(asker.owner, asker.endpoint, asker.pool_id, run_id, devices, title, start())
+            work = Work(
+                poller.owner, poller.endpoint, poller.pool_id, run_id, devices, title, start()
+            )
             self._works = (*self._works, work)
         except (OSError, ValueError) as error:
-            self._record_exit(asker.owner, run_id, devices, 1, f"Cannot start an agent: {error}", 0)
+            self._record_exit(
+                poller.owner, run_id, devices, 1, f"Cannot start an agent: {error}", 0
+            )
         self._ask_now()

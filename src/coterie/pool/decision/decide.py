@@ -58,7 +58,7 @@ class Urgency(NamedTuple):
     tie_break: int = 0
 
 
-class Offer(NamedTuple):
+class DeviceRank(NamedTuple):
     """The sort key of devices for a job: the least harm to other jobs, and then the most speed."""
 
     cost: Cost
@@ -263,7 +263,7 @@ class _Division:
             and job.can_use(self.devices[name])
             and (cost := self._cost_of_taking(name, job)) is not None
         }
-        others = sorted(costs, key=lambda name: Offer(costs[name], -job.speeds[name]))
+        others = sorted(costs, key=lambda name: DeviceRank(costs[name], -job.speeds[name]))
         for name in _fewest(job, own + others):
             self._give(name, job)
 
@@ -301,7 +301,7 @@ class _Division:
             if not costs:
                 return
             self._give(
-                min(costs, key=lambda name: Offer(costs[name], -server.speeds[name])), server
+                min(costs, key=lambda name: DeviceRank(costs[name], -server.speeds[name])), server
             )
 
     def _yields(self, holder: Forecast, job: Forecast, name: str) -> bool:

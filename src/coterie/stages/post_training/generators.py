@@ -26,8 +26,8 @@ from coterie.planner.split.roles import MAX_SEQUENCES, Roles
 from coterie.runs.log import events
 from coterie.stages.concurrency import cancel
 from coterie.stages.pool import RemoteAgent, StageFailed
-from coterie.stages.post_training.cast import POLL_S, Cast
 from coterie.stages.post_training.remote_generator import SPEED_WEIGHT, RemoteGenerator
+from coterie.stages.post_training.role_assignments import POLL_S, RoleAssignments
 from coterie.stages.training.feed import FeedContext
 from coterie.transport.data.calls import CallLost
 
@@ -66,11 +66,15 @@ class Generators:
     """The generators of a run. `run` works until it is cancelled, or raises the run's error."""
 
     def __init__(
-        self, context: FeedContext, cast: Cast, steps: GeneratorSteps, is_exact: bool
+        self,
+        context: FeedContext,
+        assignments: RoleAssignments,
+        steps: GeneratorSteps,
+        is_exact: bool,
     ) -> None:
         self._pool = context.pool
         self._log = context.log
-        self._cast = cast
+        self._assignments = assignments
         (self._provide, self._respond) = steps
         self._is_exact = is_exact
         self.leases: list[Lease] = []  # that are open, in the order of their use
@@ -103,7 +107,7 @@ class Generators:
         """Keep the generators loaded, up to date and busy."""
         try:
             while self._failure is None:
-                roles = await self._cast.roles()
+                roles = await self._assignments.roles()
                 self.changed.clear()
                 self._follow(roles)
                 self._deal(roles)
@@ -204,7 +208,7 @@ class Generators:
             OpenPrompt(key, each.due, each.min_version, each in awaited, ends_in_s.get(each))
             for key, each in enumerate(self.leases)
         ]
-        most = max(1, MAX_SEQUENCES // self._cast.work.group_size)
+        most = max(1, MAX_SEQUENCES // self._assignments.work.group_size)
         workers = [
             Worker(g.agent.name, g.version, g.group_s, most, busy_s.get(g, 0)) for g in ready
         ]

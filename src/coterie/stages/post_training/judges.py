@@ -200,7 +200,7 @@ class DistillationFeed(OnlineFeed):
     def __init__(self, task: OnlineTask, context: FeedContext) -> None:
         super().__init__(task, context)
         assert task.teacher is not None
-        self._teacher = Teacher(task.teacher, context.pool, self.cast, task.layout)
+        self._teacher = Teacher(task.teacher, context.pool, self.assignments, task.layout)
         # Both models may pad their vocabularies, to different sizes.
         self._num_tokens = min(task.size.vocabulary_size, task.teacher.size.vocabulary_size)
 

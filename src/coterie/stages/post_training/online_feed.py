@@ -25,10 +25,10 @@ from coterie.llm.post_training.user_functions import Scores
 from coterie.runs.log import events
 from coterie.stages.concurrency import Result, cancel
 from coterie.stages.pool import RemoteAgent
-from coterie.stages.post_training.cast import POLL_S, Cast
 from coterie.stages.post_training.generators import Generators, GeneratorSteps, Lease
 from coterie.stages.post_training.online_task import OnlineTask
 from coterie.stages.post_training.remote_generator import RemoteGenerator
+from coterie.stages.post_training.role_assignments import POLL_S, RoleAssignments
 from coterie.stages.training.feed import Feed, FeedContext, Interrupted
 from coterie.stages.training.learner import SplitLearner
 from coterie.stages.transfer import in_background
@@ -63,11 +63,11 @@ class OnlineFeed(Feed):
         self.task = task
         self.context = context
         self.evaluate_every = task.settings.evaluate_every
-        self.cast = Cast(task.online_work, context.pool, context.log)
-        self.narrow = lambda machines: self.cast.plan(machines).for_learner(machines)
+        self.assignments = RoleAssignments(task.online_work, context.pool, context.log)
+        self.narrow = lambda machines: self.assignments.plan(machines).for_learner(machines)
         self.num_steps = 0  # that the learner has taken
         steps = GeneratorSteps(self._provide, self._respond)
-        self._generators = Generators(context, self.cast, steps, task.job.exact)
+        self._generators = Generators(context, self.assignments, steps, task.job.exact)
         self._running: list[asyncio.Future[Any]] = []
         self._upcoming = deque[_Upcoming]()
         self._batches: Iterator[Sequence[int]] = iter(())

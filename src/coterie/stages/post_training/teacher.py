@@ -25,7 +25,7 @@ from coterie.shards.split_size import split_size
 from coterie.shards.traits import traits_of
 from coterie.stages.concurrency import run_all
 from coterie.stages.pool import AgentPool, RemoteAgent, StageFailed
-from coterie.stages.post_training.cast import POLL_S, Cast
+from coterie.stages.post_training.role_assignments import POLL_S, RoleAssignments
 from coterie.stages.post_training.task import IS_TEACHER, score_samples
 from coterie.stages.training.calls import RemoteStage
 from coterie.stages.training.language_model import provide_adapter
@@ -92,10 +92,12 @@ def check_vocabulary(name: str, teacher: Any, student: Any) -> None:
 class Teacher:
     """Loads the teacher where the roles place it, and hides the loss of its agents."""
 
-    def __init__(self, model: TeacherModel, pool: AgentPool, cast: Cast, layout: Layout) -> None:
+    def __init__(
+        self, model: TeacherModel, pool: AgentPool, assignments: RoleAssignments, layout: Layout
+    ) -> None:
         self._model = model
         self._pool = pool
-        self._cast = cast
+        self._assignments = assignments
         self._layout = layout
         self._lock = asyncio.Lock()
         self._version = 0
@@ -133,7 +135,7 @@ class Teacher:
         )
 
     async def _load(self) -> Pipelines:
-        planned = (await self._cast.roles()).teachers
+        planned = (await self._assignments.roles()).teachers
         agents = self._pool.usable()
         places = [(agents[each.agent], each.shard) for each in planned]
         loaded = self._pipelines.stages if self._pipelines else ()

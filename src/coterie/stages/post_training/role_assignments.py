@@ -17,7 +17,7 @@ from coterie.stages.pool import AgentPool
 POLL_S = 0.05
 
 
-class Cast:
+class RoleAssignments:
     """Plans again whenever the usable agents change, and logs each new set of roles."""
 
     def __init__(self, work: OnlineWork, pool: AgentPool, log: events.Log) -> None:

@@ -20,7 +20,7 @@ BROWSE_S = 30.0  # A new browser also uses the interfaces that have come up in t
 
 
 @dataclass(eq=False)
-class Asker:
+class WorkPoller:
     """Holds the newest response from an address at which a paired owner may have work."""
 
     owner: StoredPairing
@@ -50,7 +50,7 @@ class Asker:
             port += own_port - self.grant.tunnelled_port
         return format_host_port(host, port)
 
-    def start(self, describe: Callable[[Asker], Request], wake: Callable[[], object]) -> None:
+    def start(self, describe: Callable[[WorkPoller], Request], wake: Callable[[], object]) -> None:
         threading.Thread(target=self._keep_asking, args=(describe, wake), daemon=True).start()
 
     def ask_now(self) -> None:
@@ -61,7 +61,7 @@ class Asker:
         self._is_due.set()
 
     def _keep_asking(
-        self, describe: Callable[[Asker], Request], wake: Callable[[], object]
+        self, describe: Callable[[WorkPoller], Request], wake: Callable[[], object]
     ) -> None:
         client = GrantClient(self.endpoint, (self.owner.id, self.owner.keys))
         while not self._is_closed:

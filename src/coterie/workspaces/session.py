@@ -73,7 +73,7 @@ class Setup:
     root: str = ""
 
 
-class Visit:
+class WorkspaceSession:
     """Call `run` in a thread, start processes once there is a `setup`, and then call `end`."""
 
     def __init__(self, client: FetchClient, machine: Machine) -> None:
