@@ -180,7 +180,7 @@ def test_a_failed_job_goes_home_only_if_that_has_what_it_missed(findings, is_rep
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", ["TERM", "INT"])
+@pytest.mark.parametrize("name", ["TERM", "INT", "WINCH"])
 def test_a_native_call_that_another_process_has_interrupted_is_named(name):
     code = f"""if True:
         import ctypes, signal, subprocess

@@ -38,6 +38,7 @@ from coterie.transport.fetch.shared_folder import CODE_NAME
 MAX_OUTPUT_ENTRIES = 20_000  # in all output folders
 MAX_OTHER_ENTRIES = 5_000  # in all other folders, which may hold a dataset
 MAX_FOLDER_ENTRIES = 1_000  # in one of the other folders
+LINKS_WITHOUT_SUBFOLDERS = 2  # of a folder, on the file systems that count them
 
 SkipsOpen = Literal["all", "children", "none"]  # the processes whose open files are left for later
 _Entry = tuple[os.DirEntry[str], os.stat_result]
@@ -83,6 +84,8 @@ class FolderScan:
         self._has_free_child = False  # for which the script has not waited
         self._missing: set[str] = set()  # the run's files that were gone before the first wait
         self._folders: set[str] = set()  # all that the scans have entered
+        self._crowded: set[str] = set()  # the folders that had more entries than a scan covers
+        self._has_started_program = False
         self._stamps = {each.name: each.stamp for each in self._walk(True, [])}
         self._old = set(self._stamps)  # the files that are older than this scan, or are others'
 
@@ -156,6 +159,9 @@ class FolderScan:
                     self._stamps[file.name] = file.stamp
                 elif not min_age_s or waits or file.changed_ns < latest_ns:
                     changed.append(file._replace(is_output=file.is_output or is_moved))
+        self._has_started_program |= bool(waits) or self._has_free_child
+        if skips_open == "none" and self._has_started_program:
+            found.unscanned += self._crowded_with_changes()
         if not changed:
             return found
         open_paths = _open_paths(skips_open)
@@ -274,6 +280,7 @@ class FolderScan:
                 entries = _list(self._files.project / folder, limit + 1)
                 if len(entries) > limit:
                     entries.pop()
+                    self._crowded.add(folder)
                     is_exposed = is_everywhere or self._has_free_child or self._files.is_joined
                     if self._is_changed(folder) and (
                         is_output or (is_exposed and not self._is_received(folder, entries))
@@ -290,6 +297,33 @@ class FolderScan:
                         is_changed = changed_ns >= self._began_ns
                         if (is_changed or is_everywhere) and self._may_enter(name):
                             folders.append((name, is_output and is_changed))
+
+    def _crowded_with_changes(self) -> list[str]:
+        """Return the crowded folders below which a folder has changed that no scan has entered.
+
+        This lists a whole dataset, so only the last scan calls it.
+        """
+        return [f"{each or '.'}/" for each in sorted(self._crowded) if self._hides_change(each)]
+
+    def _hides_change(self, crowded: str) -> bool:
+        folders = self._unentered_subfolders(crowded)
+        while folders:
+            folder = folders.pop()
+            if self._may_enter(folder):
+                if self._is_changed(folder):
+                    return True
+                folders += self._unentered_subfolders(folder)
+        return False
+
+    def _unentered_subfolders(self, folder: str) -> list[str]:
+        path = self._files.project / folder
+        with suppress(OSError), os.scandir(path) as entries:
+            if path.stat().st_nlink == LINKS_WITHOUT_SUBFOLDERS:
+                return []
+            found = [each.name for each in entries if each.is_dir(follow_symlinks=False)]
+            names = [f"{folder}/{name}".removeprefix("/") for name in found]
+            return [name for name in names if name not in self._folders]
+        return []
 
     def _is_changed(self, folder: str) -> bool:
         stamp = stamp_of(f"{self._files.project}/{folder}")

@@ -618,6 +618,21 @@ def test_a_changed_folder_beyond_the_limits_of_a_scan_is_named(
     assert [each.split()[5] for each in notes.splitlines()] == ["cache/"], notes
 
 
+@pytest.mark.parametrize("has_written", [True, False])
+def test_a_programs_files_below_the_unscanned_entries_are_named(tmp_path, monkeypatch, has_written):
+    monkeypatch.setattr(folder_scan, "MAX_FOLDER_ENTRIES", 3)
+    data = tmp_path / "laptop/data"
+    for number in range(5):
+        write(data / f"{number}/scans/image")
+    for folder in (data, *data.glob("**/")):
+        os.utime(folder, ns=(1, 1))
+    run = TwoFolders(tmp_path)
+    unscanned = data / os.listdir(data)[-1] / "scans/features"
+    run.watchers["laptop"]._scan.run_program(unscanned.touch if has_written else unscanned.exists)
+    run.barrier()
+    assert ("data/" in run.finish()) == has_written
+
+
 @pytest.mark.parametrize("is_reported_version_sent", [False, True])
 def test_a_lost_machine_that_has_sent_a_newer_version_than_it_reported_lacks_nothing(
     run, is_reported_version_sent

@@ -134,9 +134,7 @@ class StayingMachine:
         self._discovery: Discovery | None = None
         self._wake = threading.Event()
         self._owners: list[StoredPairing] = []
-        self._pollers: dict[
-            tuple[str, str], WorkPoller
-        ] = {}  # by the pairing's ID and the endpoint
+        self._pollers: dict[tuple[str, str], WorkPoller] = {}  # by pairing ID and endpoint
         self._works: tuple[Work, ...] = ()  # Other threads read it, so it is only ever replaced.
         self._sessions: dict[WorkspaceSession, str] = {}  # with their run IDs
         self._exits: dict[tuple[str, LentDevice], AgentExit] = {}

@@ -88,11 +88,11 @@ _CONTINUE = 1
 _SET_FLAGS, _WAKE_ON_SAME_CORE = 0x40082104, 1
 _IS_VALID = 0x40082102
 _RESTART = 0x10000000
-_SIGILL, _SIGCHLD = 4, 17
+_SIGILL, _SIGKILL, _SIGCHLD, _SIGSTOP, _LAST_SIGNAL = 4, 9, 17, 19, 64
 # The others are SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM, SIGPROF and SIGIO.
 _SIGNALS = (_SIGILL, _SIGCHLD, 10, 12, 14, 26, 27, 29)
-# Most programs handle SIGHUP, SIGINT, SIGQUIT or SIGTERM, so these count only once they are sent.
-_ENDING_SIGNALS = (1, 2, 3, 15)
+# Most programs handle some of the other signals, so those count only once they are sent.
+_SENT_SIGNALS = sorted({*range(1, _LAST_SIGNAL + 1)} - {*_SIGNALS, _SIGKILL, _SIGSTOP})
 _DELIVERY_S = 2.0  # within which a sent signal arrives
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _NO_CONTENT = getattr(os, "O_DIRECTORY", 0) | getattr(os, "O_PATH", 0)
@@ -173,7 +173,7 @@ def _install_filter(processor: _Processor, has_reads: bool) -> int:
         steps += [(_IF_EQUAL, 0, len(body), number), *body]
     for number, position, signals in (
         (processor.sigaction, 0, _SIGNALS),
-        (processor.kill, 1, _ENDING_SIGNALS),
+        (processor.kill, 1, _SENT_SIGNALS),
     ):
         body = [(_LOAD, 0, 0, 16 + 8 * position)]
         for signal in signals:
