@@ -27,7 +27,7 @@ def test_the_help_has_every_option_once_and_no_python_types(name):
     assert result.exit_code == 0
     assert not re.findall(r"<\w[\w ]*>|\[x[<>]|\[\[|\{[A-Z]+\}|…", result.stdout)
     options = [p.opts[0] for p in COMMANDS[name].params if p.opts[0][0] == "-" and not p.hidden]
-    if name in ("train", "run"):
+    if name in ("train", "run", "finetune"):
         options.append("--engine")  # It is parsed together with --set.
     assert sorted(re.findall(r"(?m)^ (--[\w-]+)", result.stdout)) == sorted([*options, "--help"])
 

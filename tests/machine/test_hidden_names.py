@@ -260,7 +260,7 @@ def digest(module, _):
 
 def interpreter(module, _):
     module.sys = SimpleNamespace(platform="win32", executable="venv", _base_executable="real")
-    command, options = module._for_this_system(["venv"], False, {"env": {"A": "1"}})
+    command, options = module._for_windows(["venv"], False, {"env": {"A": "1"}})
     started = command[0], options["env"].get("__PYVENV_LAUNCHER__")
     assert started in (("real", "venv"), ("venv", None))
 
