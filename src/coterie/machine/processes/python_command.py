@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
+from importlib.machinery import PathFinder
 
 
 def module_command(
@@ -26,6 +27,28 @@ def module_command(
 def code_command(code: str, *arguments: str) -> list[str]:
     """Return the command that runs some lines of Python."""
     return [sys.executable, "-P", "-c", code, *arguments]
+
+
+def same_imports_command(code: str, *arguments: str) -> list[str]:
+    """Return the command that runs some lines of Python with the import path of this process.
+
+    That path may begin with the user's project. The child therefore first imports the standard
+    modules that this process has loaded, but that the project's files would replace.
+    """
+    imports = ", ".join(["sys", *_hidden_standard_modules()])
+    path = [str(folder) for folder in sys.path]
+    return code_command(f"import {imports}; sys.path[:] = {path!a}; {code}", *arguments)
+
+
+def _hidden_standard_modules() -> list[str]:
+    """Return the loaded standard modules for which the import path now leads to another file."""
+    hidden = []
+    for name in sorted(sys.stdlib_module_names.intersection(sys.modules)):
+        loaded = getattr(sys.modules[name], "__file__", None)
+        found = PathFinder.find_spec(name)
+        if loaded and found and found.origin != loaded:
+            hidden.append(name)
+    return hidden
 
 
 def isolated_command(*arguments: str) -> list[str]:

@@ -18,7 +18,7 @@ from typing import Any
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.machine.processes.child_process import describe_exit, kill_group, start_process
 from coterie.machine.processes.parent_process import die_with_parent
-from coterie.machine.processes.python_command import code_command
+from coterie.machine.processes.python_command import same_imports_command
 from coterie.tasks.environments.spaces import MASK
 
 KEY_BYTES = 32
@@ -34,8 +34,7 @@ class Worker:
     """A subprocess that holds one environment at a time, and applies functions to it."""
 
     def __init__(self) -> None:
-        code = f"import sys; sys.path[:] = sys.argv[2:]; from {__name__} import serve; serve()"
-        command = code_command(code, str(os.getpid()), *map(str, sys.path))
+        command = same_imports_command(f"from {__name__} import serve; serve()", str(os.getpid()))
         pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self.process = start_process(command, is_detached=True, **pipes)
         assert self.process.stdin is not None
