@@ -68,43 +68,67 @@ def freeze_environment(
 
 
 def freeze(jobs: Sequence[Job], snapshot: Path, consent: Consent, is_command: bool) -> Frozen:
-    """Copy the code and configuration of a job, or of a sweep's trials, into a new folder."""
+    """Copy the code and configuration of a job, or of a sweep's trials, into a new folder.
+
+    Call this at submission, in the user's working folder and with the user's variables. Data is
+    not copied, so a job reads it as it is when the job starts. A built-in task that uses none of
+    the user's code gets no folder, and only its environment is recorded.
+
+    Args:
+        jobs: One job, or the trials of a sweep, which share the result.
+        snapshot: The new folder. It gets another name if this one is taken.
+        consent: The inputs and variables that other machines may receive.
+        is_command: Whether the job's script is the command line of another program.
+    """
     job = jobs[0]
     root = Path(job.root).resolve()
-    words = [*dict.fromkeys(word for each in jobs if each.script for word in each.script.args)]
-    modules = [call.partition(":")[0] for each in jobs for call in called_names(each)]
-    modules = [each.partition(".")[0] for each in modules] + [p for p, _ in needed_packages(job)]
+    words = _script_words(jobs)
+    modules = _top_modules(jobs)
     named = [name_of(file) for each in jobs for file in code_files(each)]
     if not (named or job.script):
         frozen = freeze_environment(consent, modules, str(root))
         if not any(Path(p, m).exists() for p in frozen.plan.packages.search_path for m in modules):
             return frozen
     python = sys.executable
+    kind: Kind
     if is_command:
+        kind = "command"
         program = words[0] if roles.PYTHON.fullmatch(words[0]) else "python"
         python = os.path.abspath(shutil.which(program) or python)
         if program != words[0] and os.path.isfile(words[0]) and not os.path.isabs(words[0]):
             named.append(name_of(words[0]))
-    plan = _new_plan("command" if is_command else "script" if job.script else "task", consent)
+    elif job.script:
+        kind = "script"
+    else:
+        kind = "task"
+
+    # Find the job's files and variables, and whatever keeps it from running on other machines.
+    plan = _new_plan(kind, consent)
     plan, project = _with_files(plan, name_of(root), named, python, [*words, *modules])
     files = {*frozen_names(project, plan.folder), *named}
     if not job.script:  # Rewards and tools run on this machine.
         local = {*named} - {name_of(root / name) for each in jobs for name in read_sources(each)}
         plan = plan.model_copy(update={"code": [each for each in plan.code if each not in local]})
     outputs = earlier_outputs(plan)
-    text = _text_of(files - outputs if job.script else files & {*plan.code})
+    if job.script:
+        text = _text_of(files - outputs)
+    else:
+        text = _text_of(files.intersection(plan.code))
     if job.script and (not is_command or _is_observed(words)):
         plan = plan.model_copy(update={"is_python": True, "outputs": outputs})
     plan = _with_variables(plan, text, words, consent, files)
     plan = _with_needs(plan, text, words, consent)
     if job.script:
-        if runs := plan.shown(_given_runs(plan, project, name_of(snapshot.with_suffix("")), words)):
+        runs = plan.shown(_given_runs(plan, project, name_of(snapshot.with_suffix("")), words))
+        if runs:
             obstacle = f"It might read {runs}. To send a run's files, name them with --input."
             plan = plan.model_copy(update={"obstacle": plan.obstacle or obstacle})
         beside = _linked_code(plan, project)
         plan = plan.model_copy(update={"roots": _outermost([*plan.roots, *beside])})
         files |= {*beside}
         project |= beside
+
+    # Copy the files.
     task = "".join(each.task.model_dump_json() for each in jobs if each.task)
     # Paths such as ../data must lead to the same files from the snapshot.
     above = [os.path.normpath(root / up) for up in re.findall(r"(?:\.\.(?:/|\\\\))+", task)]
@@ -120,13 +144,33 @@ def freeze(jobs: Sequence[Job], snapshot: Path, consent: Consent, is_command: bo
         shutil.rmtree(snapshot, ignore_errors=True)
         raise JobError(f"Cannot copy the job's code to {snapshot}: {error}") from None
     variables = consent.at_home()
-    if "keras" in plan.packages.required and "KERAS_BACKEND" not in variables:
+    if job.script and "keras" in plan.packages.required and "KERAS_BACKEND" not in variables:
         with suppress(OSError, ValueError, KeyError):  # Other machines have their own keras.json.
             path = Path(os.environ.get("KERAS_HOME", "~/.keras"), "keras.json").expanduser()
-            if job.script and (backend := json.loads(path.read_bytes())["backend"]) != "tensorflow":
+            backend = json.loads(path.read_bytes())["backend"]
+            if backend != "tensorflow":
                 variables["KERAS_BACKEND"] = backend
                 plan = plan.model_copy(update={"passed": [*plan.passed, "KERAS_BACKEND"]})
     return Frozen(plan, variables, str(snapshot / root.relative_to(top)), project)
+
+
+def _script_words(jobs: Sequence[Job]) -> list[str]:
+    """Return the distinct arguments of the jobs' scripts, in their order."""
+    words: list[str] = []
+    for job in jobs:
+        if job.script:
+            words += job.script.args
+    return list(dict.fromkeys(words))
+
+
+def _top_modules(jobs: Sequence[Job]) -> list[str]:
+    """Return the top-level modules that the jobs call, and the packages that their task needs."""
+    modules = []
+    for job in jobs:
+        for call in called_names(job):
+            module = call.partition(":")[0]
+            modules.append(module.partition(".")[0])
+    return modules + [package for package, _ in needed_packages(jobs[0])]
 
 
 def _new_plan(kind: Kind, consent: Consent) -> Plan:
@@ -154,19 +198,19 @@ def _with_files(
     folder = plan.folder
     if not folder:
         raise JobError("A job cannot start in the root folder. Submit it from its project's.")
-    if (
-        plan.is_script
-        and (around := repository.find_repository())
-        and not is_within(home, [around])
-    ):
-        folder = around
+    if plan.is_script:
+        around = repository.find_repository()
+        if around and not is_within(home, [around]):
+            folder = around
     # A home folder also holds other projects, whose code is not this job's.
     is_project = plan.is_script and not is_within(home, [folder])
     limits = SCRIPT_LIMITS if is_project else TASK_LIMITS
     settings = [each for each in named_paths(words) if roles.CONFIGURATION.search(each)]
     roots = _outermost([folder, root, *named, *plan.inputs, *settings])
     project = scan_project(roots, limits["max_files"])
-    files = [*named, *(frozen_names(project, plan.folder) if is_project else ())]
+    files = list(named)
+    if is_project:
+        files += frozen_names(project, plan.folder)
     packages = find_packages(python, path_of(folder), [*map(path_of, files)], words)
     others = [*map(name_of, packages.outside)]
     project |= scan_project(others, limits["max_files"])
@@ -191,7 +235,9 @@ def _with_variables(
     """Add the variables that the job might read, although they are not sent."""
     unsent = {n for n in consent.environment if not roles.MACHINE_VARIABLE.fullmatch(n)}
     unsent -= {*plan.passed}
-    unusual = unsent & consent.unusual_variables() if plan.is_script else set()
+    unusual: set[str] = set()
+    if plan.is_script:
+        unusual = unsent & consent.unusual_variables()
     needed = required = unsent
     if plan.inputs or not plan.is_script:
         needed = required = {n for n in unsent if n in unusual or n in text or n in " ".join(words)}
@@ -245,13 +291,17 @@ def _with_needs(plan: Plan, text: str, words: Sequence[str], consent: Consent) -
 
     values: dict[str, Any] = {}
     if plan.is_script:
-        if names := outside(*words[plan.kind == "command" :], *consent.variables().values()):
+        if plan.kind == "command":
+            words = words[1:]  # The program itself may be anywhere.
+        names = outside(*words, *consent.variables().values())
+        if names:
             remedy = "Use a path in the project, or name it with --input."
             values["obstacle"] = f"It is given {path_of(names[0])}, outside the project. {remedy}"
         for name in consent.secrets:  # The reason above would show its value in the queue.
             if outside(consent.variables()[name]):
                 values["obstacle"] = f"{name} is a path on this machine. Name it with --input."
-    if re.search(rf"{re.escape(project := str(path_of(plan.roots[0])))}(?![\w.-])", text):
+    project = str(path_of(plan.roots[0]))
+    if re.search(rf"{re.escape(project)}(?![\w.-])", text):
         values["warning"] = (
             f"Its files name {project}, which is the project and not the job's copy of it. Use "
             "relative paths."
@@ -267,12 +317,14 @@ def code_files(job: Job) -> list[Path]:
     """Return the Python files that a job names or imports, with those of its rewards and tools."""
     root = Path(job.root).resolve()
     sources = []
-    if online := getattr(job.task, "online", None):
+    online = getattr(job.task, "online", None)
+    if online:
         from coterie.llm.post_training.built_in_rewards import is_built_in
 
         sources = [name.rpartition(":")[0] for name in online.functions if not is_built_in(name)]
-    for source in filter(os.path.isabs, sources):
-        raise JobError(f"A queued job needs a copy of {source}. Name it by a relative path.")
+    for source in sources:
+        if os.path.isabs(source):
+            raise JobError(f"A queued job needs a copy of {source}. Name it by a relative path.")
     modules = read_modules(root, (each for each in sources if not each.endswith(".py")))
     names = [*read_sources(job), *modules, *(each for each in sources if each.endswith(".py"))]
     return [Path(os.path.normpath(root / name)) for name in names]

@@ -57,7 +57,18 @@ def home_of(entry: Entry) -> HomeWorkspace:
 def run_hosted(
     queue: Queue, entry: Entry, listen: str, keys: Path, run: Callable[[], Result]
 ) -> Result:
-    """Call `run`, or wait for the job's command, while machines can enter its workspace."""
+    """Call `run`, or wait for the job's command, while machines can enter its workspace.
+
+    Call this in the job's process, each time that the job starts. The first start creates the
+    workspace. Before this returns, it waits for the job's last processes and files. A script or
+    command whose files have not all arrived fails, even if it has exited with 0.
+
+    If a job with files has ended, its result is stored. A later call returns that result without
+    running the job again, so that only `deliver_files` is repeated after a crash.
+
+    Returns:
+        The exit code, and the error or verdict. EXIT_INTERRUPTED returns the job to the queue.
+    """
     home = home_of(entry)
     plan = home.plan
     if home.state.result:
@@ -73,17 +84,22 @@ def run_hosted(
         (keys / TOKEN_FILE).read_text("ascii"),
         lambda: entry.submission.is_resumable or is_resumable(home.run),
         command.record,
-        lost={each: job for job, (_, lost) in _incomplete(queue, entry).items() for each in lost},
+        lost=_lost_workspaces(queue, entry),
     )
     if plan.roots:
         location = Location(path=home.path, roots=offer.common.roots)
         os.environ.update(job_variables(offer.for_home(), location))
         os.environ[WORKSPACE_VARIABLE] = str(keys)
-    folder = home.path / plan.folder if plan.roots else Path.cwd()
+        folder = home.path / plan.folder
+    else:
+        folder = Path.cwd()
     with chdir(folder), _serving(host, listen, keys), _watching(queue, entry, host):
         exit_code = EXIT_FAILED
         try:
-            exit_code, text = command.wait(host) if command.words else run()
+            if command.words:
+                exit_code, text = command.wait(host)
+            else:
+                exit_code, text = run()
         finally:
             problem = _finish(queue, entry, host, has_succeeded=not exit_code)
             _record_machines(host)
@@ -93,7 +109,9 @@ def run_hosted(
     if not exit_code and _has_lost_background(host):
         home.state.result = (EXIT_FAILED, BACKGROUND_STOPPED)
         home.save()
-        return (EXIT_INTERRUPTED, "") if queue.get(entry.id).is_cancelled else home.state.result
+        if queue.get(entry.id).is_cancelled:
+            return EXIT_INTERRUPTED, ""
+        return home.state.result
     if plan.roots and exit_code != EXIT_INTERRUPTED:
         home.state.result = (exit_code, text)
         home.save()
@@ -128,7 +146,8 @@ def create_workspace(home: HomeWorkspace, entry: Entry) -> None:
     plan = home.plan
     with home.ledger() as ledger:  # Predictions in JSON would count as frozen configuration.
         for path in entry.submission.batch_outputs:
-            if stamp := tree.stamp_at(Path(path)):
+            stamp = tree.stamp_at(Path(path))
+            if stamp:
                 ledger.setdefault(tree.name_of(path), Delivered(stamp, stamp, "", ""))
     home.create()
     if plan.is_script or not entry.submission.after_jobs:
@@ -147,7 +166,8 @@ def create_workspace(home: HomeWorkspace, entry: Entry) -> None:
 
 def _checked(host: WorkspaceHost, exit_code: int, text: str, problem: str) -> Result:
     """Fail a job whose outputs are incomplete, and requeue one that may have lacked an input."""
-    home, state = host.home, host.home.state
+    home = host.home
+    state = home.state
     if host.failure:
         return EXIT_FAILED, host.failure
     if host.must_restart:
@@ -163,7 +183,10 @@ def _checked(host: WorkspaceHost, exit_code: int, text: str, problem: str) -> Re
         return exit_code, text
     if state.writer:
         return EXIT_FAILED, f"{state.writer} has not sent its last files. {problem}".strip()
-    if lost := [n for n, stamp in state.unsent.items() if tree.stamp_at(home.path / n) == stamp]:
+    lost = [
+        name for name, stamp in state.unsent.items() if tree.stamp_at(home.path / name) == stamp
+    ]
+    if lost:
         return EXIT_FAILED, f"A machine was lost before it had sent {home.plan.shown(lost)}."
     return 0, text
 
@@ -219,22 +242,29 @@ def _repeating(step: Callable[[], object]) -> Iterator[None]:
 def _record_machines(host: WorkspaceHost) -> None:
     path = host.home.run / MACHINES_FILE
     with suppress(OSError, ValueError):
-        machines = json.loads(path.read_bytes()) if path.exists() else {}
-        machines |= {v.name: v.status.versions for v in host.visitors.values() if v.status.versions}
+        machines = {}
+        if path.exists():
+            machines = json.loads(path.read_bytes())
+        for visitor in host.visitors.values():
+            if visitor.status.versions:
+                machines[visitor.name] = visitor.status.versions
         if machines:
             path.write_text(json.dumps(machines, indent=2), "ascii")
         _note_versions(host)
 
 
 def _note_versions(host: WorkspaceHost) -> None:
-    home, plan = host.home, host.home.plan
+    home = host.home
+    plan = home.plan
     own = installed_versions(sys.executable, plan.packages)
     is_command = plan.kind == "command"  # It may use another interpreter than this one at home.
     if is_command and "torch" not in plan.packages.imports:
         own = {"python": own["python"]} if plan.is_python else {}
-    for each in (v for v in host.visitors.values() if not (is_command and v.is_own)):
-        versions = notes.other_versions(plan.packages, own, each.status.versions)
-        home.note_words("version", versions, each.name)
+    for visitor in host.visitors.values():
+        if is_command and visitor.is_own:
+            continue
+        versions = notes.other_versions(plan.packages, own, visitor.status.versions)
+        home.note_words("version", versions, visitor.name)
     if home.state.differences:
         home.save()
 
@@ -249,11 +279,26 @@ def _incomplete(queue: Queue, entry: Entry) -> dict[str, list[list[str]]]:
     return found
 
 
+def _lost_workspaces(queue: Queue, entry: Entry) -> dict[str, str]:
+    """Return the name of the earlier job to which each lost workspace belonged."""
+    jobs = {}
+    for job, (_, workspaces) in _incomplete(queue, entry).items():
+        for workspace in workspaces:
+            jobs[workspace] = job
+    return jobs
+
+
 def deliver_files(queue: Queue, entry: Entry, is_done: bool) -> list[str]:
-    """Bring the files of a job that ends into the project, and return notes for the user."""
+    """Bring the files of a job that ends into the project, and return notes for the user.
+
+    Call this before the queue records the job's end, so that the jobs after it find its files.
+    Hold the job's `ending_lock` meanwhile, because two trials must not both count as the best.
+    `is_done` is False if the job has failed, or was cancelled or stopped early.
+    """
     home = home_of(entry)
-    for job, (names, _) in _incomplete(queue, entry).items() if entry.started_s else ():
-        home.note_words("after", names, job)
+    if entry.started_s:
+        for job, (names, _) in _incomplete(queue, entry).items():
+            home.note_words("after", names, job)
     if not home.state.initial:
         return home.notes()
     is_trial = bool(entry.submission.sweep)
@@ -262,7 +307,8 @@ def deliver_files(queue: Queue, entry: Entry, is_done: bool) -> list[str]:
     is_best = is_trial and is_done and is_best_so_far(queue, entry)
     sentences = deliver(home, is_trial, is_best, is_done)
     incomplete = [notes.incomplete_names(home.state.differences), home.state.lost]
-    (folder := queue.job_folder(entry.id)).mkdir(parents=True, exist_ok=True)
+    folder = queue.job_folder(entry.id)
+    folder.mkdir(parents=True, exist_ok=True)
     (folder / INCOMPLETE_FILE).write_text(json.dumps(incomplete), "ascii")
     home.state.is_delivered = True
     home.save()

@@ -43,7 +43,11 @@ DOUBTFUL_RESULT = re.compile(
 
 
 def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple[int, str]:
-    """Train until the run ends or is stopped, and return its exit code and its error or verdict."""
+    """Train until the run ends or is stopped, and return its exit code and its error or verdict.
+
+    Call this each time that the pool starts the job. The run resumes if it can, and otherwise
+    starts from the beginning. A run that has finished since the job was submitted is not repeated.
+    """
     submitted = parse_job(read_yaml(entry.submission.job, entry.name))
     folder = _run_folder(entry)
     has_started = count_events(folder / EVENTS_FILE) > entry.submission.num_events
@@ -52,7 +56,8 @@ def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple
     job = in_pool(submitted, entry.num_awaited)
     job = job.model_copy(update={"listen": listen, "keys_folder": str(keys)})
     if engine is not None:  # The job starts its agents itself.
-        if plan := entry.submission.plan:
+        plan = entry.submission.plan
+        if plan:
             engine = _with_consent(engine, plan)
         agents = job.agents.model_copy(update={"local": entry.num_awaited, "remote": 0})
         job = job.model_copy(update={"agents": agents, "engine": engine, "keys_folder": None})
@@ -86,15 +91,19 @@ def _record_interruption(folder: Path) -> None:
 
 def _run_folder(entry: Entry) -> Path:
     submission = entry.submission
-    is_in_workspace = submission.plan and submission.plan.roots
-    return submission.run_path if is_in_workspace else Path(submission.run_folder)
+    if submission.plan and submission.plan.roots:  # The job's working folder is its workspace.
+        return submission.run_path
+    return Path(submission.run_folder)
 
 
 def _verdict(job: Job, folder: Path) -> str:
     """Return the conclusion with which a fine-tuning ends, or what a script may have lost."""
     if job.script is not None:
-        texts = (e["text"] for e in StoredEvents(folder / EVENTS_FILE) if e["kind"] == "warning")
-        return " ".join(dict.fromkeys(text for text in texts if DOUBTFUL_RESULT.search(text)))
+        warnings = []
+        for event in StoredEvents(folder / EVENTS_FILE):
+            if event["kind"] == "warning" and DOUBTFUL_RESULT.search(event["text"]):
+                warnings.append(event["text"])
+        return " ".join(dict.fromkeys(warnings))
     lines: list[str] = []
     if isinstance(job.task, LanguageModelSpec):
         show_logged_comparison(job, lambda _, more: lines.extend(more), folder)
@@ -107,20 +116,28 @@ def _prepare(entry: Entry) -> Path | None:
     if is_resumable(folder):
         return folder
     if (folder / EVENTS_FILE).exists():
-        kinds = ("said", "best") if entry.submission.is_script else ("best",)
-        has_results = any(
-            each["kind"] in kinds or (each["kind"] == "progress" and each.get("steps"))
-            for each in StoredEvents(folder / EVENTS_FILE)
-        )
-        if has_results and entry.submission.is_script and entry.submission.workspace:
+        if not _has_results(folder, entry.submission.is_script):
+            delete_run(folder)
+        elif entry.submission.is_script and entry.submission.workspace:
             check_unused(folder)  # Its log stays with the files of the interrupted attempt.
-            (aside := reserve_folder(entry.submission.files_path, ".interrupted-run")).rmdir()
+            aside = reserve_folder(entry.submission.files_path, ".interrupted-run")
+            aside.rmdir()
             (aside.parent / JOB_MARK).touch()
             folder.rename(aside)
         else:
-            (prepare_folder if has_results else delete_run)(folder)
+            prepare_folder(folder)
     renew_claim(entry.submission)
     return None
+
+
+def _has_results(folder: Path, is_script: bool) -> bool:
+    """Return whether a run has taken steps or saved weights, or its script has printed anything."""
+    for event in StoredEvents(folder / EVENTS_FILE):
+        if event["kind"] == "best" or (event["kind"] == "progress" and event.get("steps")):
+            return True
+        if is_script and event["kind"] == "said":
+            return True
+    return False
 
 
 def _restore_keys(folder: Path, submitted: Job) -> None:

@@ -66,24 +66,41 @@ class Request:
             frozen = replace(
                 frozen, plan=frozen.plan.model_copy(update={"obstacle": self.obstacle})
             )
-        if self.only_on and (problem := why_not_on(self.only_on, frozen)):
-            if frozen.plan.snapshot:
-                shutil.rmtree(path_of(frozen.plan.snapshot), ignore_errors=True)
-            raise JobError(problem)
+        if self.only_on:
+            problem = why_not_on(self.only_on, frozen)
+            if problem:
+                if frozen.plan.snapshot:
+                    shutil.rmtree(path_of(frozen.plan.snapshot), ignore_errors=True)
+                raise JobError(problem)
         self.on_frozen(jobs[0], frozen)
         return frozen.with_extras([*task_extras(jobs[0])])
 
     def device_range(self, least: int, most: int | None) -> dict[str, int | None]:
         """Combine the options with the numbers of devices that the job itself allows."""
         least = max(least, self.min_devices or 1)
-        most = self.max_devices or (most and max(most, least))
+        if self.max_devices:
+            most = self.max_devices
+        elif most:
+            most = max(most, least)
         if most is not None and most < least:
             raise JobError(f"This job needs {least} devices. Raise --max-devices, which is {most}.")
         return {"min_devices": least, "max_devices": most}
 
 
 def submit_training(job: Job, request: Request, resumed: Path | None = None) -> Submission:
-    """Check a job as far as that is possible without running it, and copy its code."""
+    """Check a job as far as that is possible without running it, and freeze its code.
+
+    This reserves the run's folder, but does not queue the job. Pass the result to `Queue.add`.
+    Later edits of the project's code and configuration do not change the job.
+
+    Args:
+        job: The job as the command would run it directly.
+        request: The options of `submit`.
+        resumed: The folder of the run that the job continues, or None for a new run.
+
+    Raises:
+        JobError: If the job cannot be queued. Its claim on the run's folder is then released.
+    """
     job, needs = check_training(job, request, resumed)
     try_rewards(job)
     run_folder, claim = reserve_run(request.runs, job.name, resumed)
@@ -110,13 +127,21 @@ def submit_server(
         if not any(SNAPSHOT_NAME.fullmatch(part) for part in Path(root).parts):
             root = freeze([job], Path(f"{run_folder}.code"), request.consent, False).root
         frozen = freeze_environment(request.consent, [], root, code_files(job))
-    extras = [*REPLICA_PACKAGES, *(task_extras(job) if job else ())]
+    extras = list(REPLICA_PACKAGES)
+    if job:
+        extras += task_extras(job)
     if is_from_hub or "transformers" in extras:
         extras += HUB_MODEL_EXTRAS
     frozen = frozen.with_extras(extras)
-    values = {"words": request.words, "folder": os.getcwd(), "run_folder": str(run_folder)}
-    values["model"] = str(model.resolve())
-    values |= {"root": frozen.root, "claim": claim, "workspace": frozen.plan_for_job()}
+    values = {
+        "words": request.words,
+        "folder": os.getcwd(),
+        "run_folder": str(run_folder),
+        "model": str(model.resolve()),
+        "root": frozen.root,
+        "claim": claim,
+        "workspace": frozen.plan_for_job(),
+    }
     return Submission.model_validate({**values, **devices})
 
 
@@ -166,16 +191,24 @@ def check_training(job: Job, request: Request, resumed: Path | None) -> tuple[Jo
     num_agents = job.agents.num_requested
     if job.script is not None and num_agents:  # The world size decides the global batch size.
         job = job.model_copy(update={"ranks": job.ranks or num_agents})
-    most = 1 if job.deterministic else num_agents or job.ranks
+    most: int | None
+    if job.deterministic:
+        most = 1
+    else:
+        most = num_agents or job.ranks
     devices = request.device_range(_least_devices(job), most)
     checked, _, is_split = check_launch(in_pool(job, devices["min_devices"] or 1), resumed)
-    is_whole_model = isinstance(job.task, LanguageModelSpec) and not is_split
+    is_language_model = isinstance(job.task, LanguageModelSpec)
+    has_ranks = (checked.ranks or 1) > 1
+    has_device_count = any((num_agents, request.min_devices, request.max_devices))
+    memory_bytes = 0
+    if is_language_model and not is_split:
+        memory_bytes = least_whole_bytes(checked)
     values |= {
-        "is_language_model": isinstance(job.task, LanguageModelSpec),
-        "has_ranks": (checked.ranks or 1) > 1,
-        "is_on_one_machine": (checked.ranks or 1) > 1
-        and not any((num_agents, request.min_devices, request.max_devices)),
-        "memory_bytes": least_whole_bytes(checked) if is_whole_model else 0,
+        "is_language_model": is_language_model,
+        "has_ranks": has_ranks,
+        "is_on_one_machine": has_ranks and not has_device_count,
+        "memory_bytes": memory_bytes,
     }
     pinned = job.model_copy(update={"task": checked.task, "ranks": checked.ranks})
     return pinned, Submission.model_validate(values | devices)
@@ -201,14 +234,15 @@ def describe_offer(job: Job, frozen: Frozen) -> list[str]:
         snapshot = plan.relative(plan.snapshot)
         lines.insert(0, f"Its code and configuration are frozen in {snapshot}.")
     git = {f"{each}/.git" for each in plan.roots} & frozen.project.keys() - sent.keys()
-    if plan.is_script and (others := plan.shown(withheld.keys() - needed | git)):
-        lines.append(f"They do not get {others}.")
+    if plan.is_script:
+        others = plan.shown((withheld.keys() - needed) | git)
+        if others:
+            lines.append(f"They do not get {others}.")
     if (job.ranks or 1) > 1:
         lines.append("Ranks on different machines need a barrier to read each other's files.")
-    warnings = [
-        plan.warning,
-        *(ignored_settings(in_pool(job, 1)) if plan.kind != "command" else ()),
-    ]
+    warnings = [plan.warning]
+    if plan.kind != "command":
+        warnings += ignored_settings(in_pool(job, 1))
     lines += [f"{WARNING_PREFIX}{text}" for text in warnings if text]
     if plan.obstacle:
         lines.append(f"It stays on this machine. {plan.obstacle}")
@@ -249,11 +283,12 @@ def _check_keys(job: Job) -> None:
         "engine": job.engine.kind != "local",
         "keys_folder": job.keys_folder,
     }
-    for key in (key for key, value in chosen_by_pool.items() if value):
-        raise JobError(
-            f"Queued jobs do not support `{key}`, because the pool provides their agents. Remove "
-            "it from the job."
-        )
+    for key, value in chosen_by_pool.items():
+        if value:
+            raise JobError(
+                f"Queued jobs do not support `{key}`, because the pool provides their agents. "
+                "Remove it from the job."
+            )
 
 
 def try_rewards(job: Job) -> None:

@@ -159,7 +159,8 @@ class Exchange(Transform, abc.ABC):
             return Payload(num_bytes, summable=True, num_sums=inner_pack.num_sums)
         if self.linear and pack is None:
             return Payload(num_bytes, summable=True)
-        if self.coordinatewise and (pack is None or (codec is not None and codec.divisible)):
+        is_divisible = pack is None or (codec is not None and codec.divisible)
+        if self.coordinatewise and is_divisible:
             grain_bytes = packet_grain_bytes(codec, value_bytes)
             return Payload(num_bytes, summable=False, divisible=True, grain_bytes=grain_bytes)
         return Payload(num_bytes, summable=False)
@@ -180,7 +181,9 @@ class Exchange(Transform, abc.ABC):
 
     def codec_passes(self, payload: Payload, num_members: int) -> tuple[float, float]:
         """Return how many whole payloads each agent encodes and decodes in a round."""
-        return (1.0, 1.0) if num_members > 1 else (0.0, 0.0)
+        if num_members <= 1:
+            return 0.0, 0.0
+        return 1.0, 1.0
 
     def to_payload(self, delta_K: Tensor, global_params_K: Tensor) -> Tensor:
         """Return what an agent sends, given its update and the parameters that it started from."""
@@ -251,12 +254,11 @@ class Reduce(Exchange):
                 "Reduce got an argument under both its current and its former name. Use `rule` "
                 "and `transport`, and remove `law` and `road`."
             )
-        values = {
-            "rule": rule if law is None else law,
-            "weighted": weighted,
-            "transport": transport if road is None else TRANSPORTS.get(road, road),
-            "quorum": quorum,
-        }
+        values = {"rule": rule, "weighted": weighted, "transport": transport, "quorum": quorum}
+        if law is not None:
+            values["rule"] = law
+        if road is not None:
+            values["transport"] = TRANSPORTS.get(road, road)
         for name, value in values.items():
             object.__setattr__(self, name, value)
         self._check()
@@ -312,7 +314,9 @@ class Reduce(Exchange):
 
     def weigh(self, weight: float) -> float:
         """Return the weight in the combination for an agent's number of samples or score."""
-        return weight if self.weighted else float(weight > 0)
+        if self.weighted:
+            return weight
+        return float(weight > 0)
 
     def combine(self, messages: Sequence[Message]) -> list[Tensor]:
         ordered = [m for m in sort_by_member(messages) if m.weight != 0]  # the rule checks the rest
@@ -426,7 +430,14 @@ def _check_contributions(weights: Mapping[str, float]) -> None:
 def reduce_by_sum(
     exchange: Reduce, own_message: Message, context: RoundContext
 ) -> Collective[SyncResult]:
-    """Compute a weighted mean with one all-reduce, which also carries the agents' weights."""
+    """Compute a weighted mean with one all-reduce, which also carries the agents' weights.
+
+    Each agent scales its vector by its share of the planned weight, and appends one slot for each
+    agent, of which it fills only its own. The sum therefore holds the mean and all weights. If the
+    weights differ from the plan, as when an agent skips the round, the mean is rescaled.
+
+    The all-reduce works on a copy, so `own_message` can be sent again after an abort.
+    """
     num_members = len(context.members)
     planned_weight = sum(map(exchange.weigh, context.weights.values()))
     weight = exchange.weigh(own_message.weight)
@@ -506,8 +517,10 @@ def reduce_by_sketch(
     received_weights = dict(zip(context.members, weight_M, strict=True))
     _check_contributions(received_weights)
     share = exchange.weigh(own_message.weight) / sum(weight_M)
-    payload = own_message.payload
-    vector_K = payload if own_message.weight > 0 else payload.new_zeros(payload.shape)
+    if own_message.weight > 0:
+        vector_K = own_message.payload
+    else:
+        vector_K = own_message.payload.new_zeros(own_message.payload.shape)
     vector_K, memory = yield from sketch.synchronize(vector_K, share, memory, layout, context.ctx)
     return SyncResult(vector_K, received_weights, memory)
 
@@ -519,11 +532,14 @@ def append_weight(payload: Tensor, weight: float) -> Tensor:
     >>> append_weight(torch.tensor([1.0, 2.0]), 3.0)
     tensor([1., 2., 3.])
     """
-    is_dense = payload.is_floating_point()
     size = payload.numel()
-    packet = payload.new_empty(size + (1 if is_dense else BYTES_PER_VALUE))
+    if payload.is_floating_point():
+        packet = payload.new_empty(size + 1)
+        packet[size:] = weight
+    else:
+        packet = payload.new_empty(size + BYTES_PER_VALUE)
+        packet[size:] = as_bytes(payload[:0].float().new_tensor([weight]))
     packet[:size] = payload
-    packet[size:] = weight if is_dense else as_bytes(payload[:0].float().new_tensor([weight]))
     return packet
 
 
@@ -544,7 +560,9 @@ def _unpack_row(payload: Tensor, like: Tensor, weight: float, context: RoundCont
     """Decode a payload. One with a weight of zero is not read."""
     if not weight > 0:
         return like
-    return payload if context.codec is None else context.codec.decode(payload, like, context.ctx)
+    if context.codec is None:
+        return payload
+    return context.codec.decode(payload, like, context.ctx)
 
 
 def part_size(context: RoundContext) -> int:
@@ -560,7 +578,9 @@ def packet_grain_bytes(codec: Codec | None, value_bytes: int) -> int:
     >>> packet_grain_bytes(Int8(), 4), packet_grain_bytes(None, 4)
     (1028, 4)
     """
-    return codec.packet_bytes(_part_alignment(codec)) if codec else value_bytes
+    if not codec:
+        return value_bytes
+    return codec.packet_bytes(_part_alignment(codec))
 
 
 def _part_alignment(codec: Codec | None) -> int:
@@ -596,9 +616,10 @@ def _repack_part(part_P: Tensor, memory: Memory, context: RoundContext) -> tuple
     if context.codec is None:
         return part_P, memory
     own_slice = _part_slice(context.members.index(context.own_name), context)
-    residual_K = (
-        context.like_K.new_zeros(context.like_K.shape) if memory is None else cast("Tensor", memory)
-    )
+    if memory is None:
+        residual_K = context.like_K.new_zeros(context.like_K.shape)
+    else:
+        residual_K = cast("Tensor", memory)
     wanted = part_P[: own_slice.stop - own_slice.start] + residual_K[own_slice]
     packet = context.codec.encode(wanted, context.ctx)
     residual_K = residual_K.clone()

@@ -120,7 +120,10 @@ class ModelLearner:
         own_loop = setup.user_loop
         keep_environments(setup.task)
         with initial_seed(setup.seed):  # every agent starts from the same weights
-            model = own_loop.model if own_loop else setup.task.build()
+            if own_loop:
+                model = own_loop.model
+            else:
+                model = setup.task.build()
             setup = replace(setup, device=device_for(model, setup.device))
             if frozen_of is not None:
                 share_frozen(model, frozen_of)
@@ -137,8 +140,11 @@ class ModelLearner:
         self.baseline = Baseline(self.task, self.model)
         self.progress = Progress(batch=setup.batch, until=setup.until)
         self.hooks = hooks_of(setup.task, self.model, self.progress)
-        trainable = [p for p in self.model.parameters() if p.requires_grad]
-        self.optimizer = own_loop.optimizer if own_loop else setup.optimizer(trainable)
+        if own_loop:
+            self.optimizer = own_loop.optimizer
+        else:
+            trainable = [p for p in self.model.parameters() if p.requires_grad]
+            self.optimizer = setup.optimizer(trainable)
         self.scheduler = setup.scheduler(self.optimizer) if setup.scheduler else None
         self.hooks.start(self.optimizer)
         self._trained_parameters = TrainedParameters(self.model, self.optimizer)
@@ -147,7 +153,8 @@ class ModelLearner:
         self.make_room: Callable[[], bool] = lambda: False  # returns whether it freed any memory
         self.collector = collector_of(setup.task, self.model)
         self.evaluator: PolicyEvaluator | None = None  # if the task has a simulator
-        if has_simulator(task := setup.task, self.collector):
+        task = setup.task
+        if has_simulator(task, self.collector):
             self.evaluator = PolicyEvaluator(
                 task, self.model, self.collector, setup.until, self.baseline
             )
@@ -192,11 +199,14 @@ class ModelLearner:
 
     def ready(self) -> TaskReady:
         """Build the message with what the coordinator must know before it sends orders."""
-        task = self.task
-        divisible = task if isinstance(task, DivisibleTask) and task.is_divisible else None
+        num_test = 0
+        score_batch_size = 0
+        if isinstance(self.task, DivisibleTask) and self.task.is_divisible:
+            num_test = self.task.num_test
+            score_batch_size = self.task.score_batch_size
         return TaskReady(
-            num_test=divisible.num_test if divisible else 0,
-            score_batch_size=divisible.score_batch_size if divisible else 0,
+            num_test=num_test,
+            score_batch_size=score_batch_size,
             names=self._first_layout.names,
             shapes=self._first_layout.shapes,
             num_train=self.sample_order.num_train,
@@ -236,7 +246,8 @@ class ModelLearner:
             yield
             return
         copies = self.task.environment_source.options.copies
-        before, copies.before_step = copies.before_step, check
+        before = copies.before_step
+        copies.before_step = check
         try:
             yield
         finally:
@@ -247,7 +258,9 @@ class ModelLearner:
             return "hooks"
         if isinstance(self.sample_order, SequentialOrder):
             return "stream"
-        return "falling-rate" if getattr(self.optimizer, "rates_fall", False) else ""
+        if getattr(self.optimizer, "rates_fall", False):
+            return "falling-rate"
+        return ""
 
     @property
     def sample_order(self) -> SampleOrder:
@@ -278,8 +291,9 @@ class ModelLearner:
     @property
     def _padded_task(self) -> EncodedTableTask | None:
         """The task, if this device pads each of its batches to the longest text."""
-        task = self.task
-        return task if isinstance(task, EncodedTableTask) and self.setup.device != "cpu" else None
+        if isinstance(self.task, EncodedTableTask) and self.setup.device != "cpu":
+            return self.task
+        return None
 
     def longest_samples(self) -> list[int]:
         """Return the samples that make a padded batch the largest, if this device pads batches."""
@@ -293,11 +307,13 @@ class ModelLearner:
 
     def excess_cost(self, batches: Iterable[Sequence[int]]) -> float:
         """Return how much more work some batches are than average ones, in average samples."""
-        if task := self._padded_task:
+        task = self._padded_task
+        if task:
             return sum(len(batch) * (task.padded_cost(batch) - 1) for batch in batches)
         costs = self.sample_costs
-        indices = (index for batch in batches for index in batch)
-        return sum(costs[index] / self._mean_cost - 1 for index in indices) if costs else 0.0
+        if not costs:
+            return 0.0
+        return sum(costs[index] / self._mean_cost - 1 for batch in batches for index in batch)
 
     @functools.cached_property
     def _mean_cost(self) -> float:
@@ -320,7 +336,8 @@ class ModelLearner:
 
     def follow_script(self) -> None:
         """Share the parameters that a script or a hook has begun to train since the last call."""
-        if (old_layout := self._trained_parameters.follow()) is not None:
+        old_layout = self._trained_parameters.follow()
+        if old_layout is not None:
             self.abandon_send_buffers()
             self.on_new_parameters(old_layout)
 
@@ -335,12 +352,20 @@ class ModelLearner:
     ) -> float:
         """Take one optimizer step on some samples, and return the loss before it.
 
-        With `proximal_mu`, FedProx's proximal term is added (Li et al. 2020). The gradients of the
-        parameters in `gradient_scales` are multiplied by the given factors. Without `is_counted`,
-        the caller is responsible for `count_step`. See `MomentumLimit` for `max_momentum`.
+        Call this for a step that needs no other agent, such as a local step. To step on an
+        exchanged gradient, call `gradient` and then `apply_gradient`. A task that collects its own
+        samples may update the weights several times, which counts as one step.
+
+        Args:
+            indices: The training samples. A task that collects samples uses only their number.
+            proximal_mu: The weight of FedProx's proximal term (Li et al. 2020).
+            global_params_N: The parameters towards which that term pulls, or None for no term.
+            gradient_scales: Factors for the gradients of the named parameters.
+            is_counted: If False, the caller is responsible for calling `count_step`.
+            max_momentum: See `MomentumLimit`.
 
         Raises:
-            NonFiniteError: If the loss is NaN or infinite.
+            NonFiniteError: If the loss is NaN or infinite. The step is then not counted.
         """
         batches = self._batches(indices)
         losses = self.train_on(batches, proximal_mu, global_params_N, gradient_scales, max_momentum)
@@ -383,7 +408,11 @@ class ModelLearner:
         return losses
 
     def gradient(self, indices: Sequence[int]) -> tuple[float, Tensor]:
-        """Return the loss on some samples and its gradient as one vector, without stepping."""
+        """Return the loss on some samples and its gradient as one vector, without stepping.
+
+        Gradients from earlier calls are not accumulated. To complete the step, exchange the vector
+        and pass the result to `apply_gradient`.
+        """
         return self.backward(indices), self.gradient_vector()
 
     def stream_gradient(
@@ -403,19 +432,22 @@ class ModelLearner:
         def backward() -> float:
             loss = self.backward(indices) if indices else 0.0
             states_weight = bool(indices) and self.batch_weight not in (None, len(indices))
-            self.edits_gradients = self.edits_gradients or states_weight
+            if states_weight:
+                self.edits_gradients = True
             if self.trained is not trained or states_weight:
                 raise VoidGradient(loss)
             return loss
 
-        emit = ignore_aborts(emit) if has_user_loop else emit
+        if has_user_loop:
+            emit = ignore_aborts(emit)
         try:
             loss, has_changed = stream_backward(
                 trained, backward, sent_N, factor, emit, self._original_N
             )
         except VoidGradient as error:
             return error.loss
-        self.edits_gradients = self.edits_gradients or has_changed
+        if has_changed:
+            self.edits_gradients = True
         return loss
 
     def next_send_buffer(self) -> Tensor:
@@ -441,7 +473,12 @@ class ModelLearner:
         return self.trained.gradient()
 
     def apply_gradient(self, gradient_N: Tensor | None = None) -> None:
-        """Step the optimizer on the given gradient, or else on the last computed one."""
+        """Step the optimizer on the given gradient, or else on the last computed one.
+
+        Call this once for each step, after the exchange. Gradient clipping and the task's hooks
+        run here, so they see the combined gradient, as they would on one machine. The step is
+        counted, which also advances a per-step scheduler.
+        """
         if gradient_N is not None:
             self.trained.set_gradient(gradient_N)
         self._finish_gradient()
@@ -464,7 +501,8 @@ class ModelLearner:
             try:
                 loss = self._compute_gradient(next(self._batches(indices)))
             except (NoLoss, StopIteration):
-                loss = self.batch_weight = 0.0
+                loss = 0.0
+                self.batch_weight = 0.0
         self._add_stated_weight()
         return loss
 
@@ -499,7 +537,9 @@ class ModelLearner:
             if not self.batch_weight:  # the batch has no targets
                 return 0.0
         # Only a task that repeats the same micro-batches can also repeat their dropout.
-        restore = saved_random_state() if self.accumulating_task is not None else None
+        restore = None
+        if self.accumulating_task is not None:
+            restore = saved_random_state()
         return with_less_memory(
             lambda: self._task_gradient(batch), lambda: self._use_less_memory(batch, restore)
         )
@@ -538,7 +578,9 @@ class ModelLearner:
 
     def _backward(self, loss: Tensor, scale: float = 1.0) -> float:
         value = finite_value(loss, self.num_steps + 1)
-        (loss if scale == 1 else loss * scale).backward()  # type: ignore[no-untyped-call]
+        if scale != 1:
+            loss = loss * scale
+        loss.backward()  # type: ignore[no-untyped-call]
         return value
 
     def count_step(self) -> None:
@@ -635,9 +677,11 @@ class ModelLearner:
     def warm_up(self, indices: Sequence[int]) -> None:
         """Step a copy, which loads modules and kernels that no measurement should include."""
         # A language model has run while it was checked, and a slow type would delay its warning.
-        is_cold = not isinstance(self.task, LanguageModel) and self.allows_trials
-        is_cold &= not is_large(self.layout.size)  # Its trial begins with a warm-up anyway.
-        if is_cold and self.evaluator is None and slow_dtype(self.model) is None:
+        if isinstance(self.task, LanguageModel) or not self.allows_trials:
+            return
+        if is_large(self.layout.size):  # Its trial begins with a warm-up anyway.
+            return
+        if self.evaluator is None and slow_dtype(self.model) is None:
             self.scratch_copy().step(indices)
 
     def signature(self) -> Signature:
@@ -650,22 +694,27 @@ class ModelLearner:
 
     def weight_views(self, vector_N: Tensor | None = None) -> dict[str, Tensor]:
         """Return the state dict without copying, with the parameters from `vector_N` if given."""
-        parts = {} if vector_N is None else {id(p): v for p, v in self.trained.split(vector_N)}
+        parts = {}
+        if vector_N is not None:
+            parts = {id(parameter): part for parameter, part in self.trained.split(vector_N)}
         state = self.model.state_dict(keep_vars=True)  # includes both names of a tied parameter
         return {name: parts.get(id(value), value) for name, value in state.items()}
 
     def private_state(self) -> dict[str, Any]:
         """Return this agent's own state: optimizer, scheduler, counters and random state."""
-        loop = self.setup.user_loop
-        return {
-            **({"pins": self._pins} if any(self._pins.values()) else {}),
-            **({"reads_ahead": True} if loop is not None and loop.reads_ahead else {}),
-            "draws": self.random_state.state(),
-            "trained": list(self.layout.names),
-            **({"collected": self.collector.state()} if self.collector else {}),
-            **({"evaluations": self.evaluator.state()} if self.evaluator else {}),
-            **optimizer_state(self.optimizer, self.scheduler, self.progress),
-        }
+        state: dict[str, Any] = {}
+        if any(self._pins.values()):
+            state["pins"] = self._pins
+        if self.setup.user_loop is not None and self.setup.user_loop.reads_ahead:
+            state["reads_ahead"] = True
+        state["draws"] = self.random_state.state()
+        state["trained"] = list(self.layout.names)
+        if self.collector:
+            state["collected"] = self.collector.state()
+        if self.evaluator:
+            state["evaluations"] = self.evaluator.state()
+        state.update(optimizer_state(self.optimizer, self.scheduler, self.progress))
+        return state
 
     def restore(self, weights: dict[str, Tensor], private: dict[str, Any]) -> None:
         """Load weights and private state, or raise CheckpointError if they do not fit."""
@@ -742,13 +791,18 @@ class Remarks:
         """Return the warnings that have appeared since the last call."""
         task = self._learner.task
         collector = self._learner.collector
-        texts = list(task.remarks(self._learner.model)) if isinstance(task, RemarkingTask) else []
-        texts += collector.remarks() if collector is not None else []
+        texts: list[str] = []
+        if isinstance(task, RemarkingTask):
+            texts += task.remarks(self._learner.model)
+        if collector is not None:
+            texts += collector.remarks()
         texts += [*self._learner.batch_parts.warnings, self._precision_warning]
         texts += self._learner.base_warnings
-        if self._timed_agent and (starvation := self._learner.inputs.warning(self._timed_agent)):
-            texts.append(starvation)
-            self._timed_agent = ""
+        if self._timed_agent:
+            starvation = self._learner.inputs.warning(self._timed_agent)
+            if starvation:
+                texts.append(starvation)
+                self._timed_agent = ""
         new_texts = [text for text in dict.fromkeys(texts) if text and text not in self._reported]
         self._reported.update(new_texts)
         return new_texts

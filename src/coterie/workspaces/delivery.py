@@ -37,16 +37,19 @@ def _show(home: HomeWorkspace, changes: Changes, taken: list[str], ledger: Ledge
     held = [*taken, *folders.replaced_folders(home, changes)]
     shown = {name: item for name, item in changes.items() if not is_within(name, held)}
     # An empty folder would claim its name before it is known what kind of folder it is.
-    filled = {p for n, i in shown.items() if i and i.kind != "folder" for p in parents_of(n)}
+    filled: set[str] = set()
+    for name, item in shown.items():
+        if item and item.kind != "folder":
+            filled.update(parents_of(name))
     for name in sorted(ledger.keys() - shown.keys(), reverse=True):
-        if ledger[name].job == home.plan.id and name not in home.state.initial:
+        if _is_own(home, name, ledger) and name not in home.state.initial:
             tree.remove(path_of(name))
             del ledger[name]
     for name, item in shown.items():
-        is_own = name in ledger and ledger[name].job == home.plan.id
+        if item is None or (item.kind == "folder" and name not in filled):
+            continue
         is_new = name not in home.state.initial and not stamp_at(path_of(name))
-        is_due = item and (item.kind != "folder" or name in filled)
-        if item and is_due and (is_own or is_new) and not home.is_protected(name):
+        if (is_new or _is_own(home, name, ledger)) and not home.is_protected(name):
             with suppress(OSError):  # The job has just renamed it.
                 _place(home, name, item, ledger)
 
@@ -54,8 +57,16 @@ def _show(home: HomeWorkspace, changes: Changes, taken: list[str], ledger: Ledge
 def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -> list[str]:
     """Apply all changes of a job that has ended, and return what the user should know.
 
-    A trial deletes nothing, and replaces files only if it is the best so far. A job that
-    is not done deletes nothing either.
+    Call this once the job's last files are in its workspace. Everything that the job has written
+    is first stored in `home.kept`. The files that it replaces or deletes are kept in the subfolder
+    `.replaced`, except for those of other trials, which have their own copies. No other job can
+    deliver to the project at the same time.
+
+    Args:
+        home: The job's workspace.
+        is_trial: Whether the job is a trial of a sweep. A trial deletes nothing.
+        is_best: Whether it is the best trial so far. Other trials replace no files.
+        is_done: Whether the job has succeeded. Otherwise it deletes nothing.
     """
     for kind in NOTED_AT_END:
         home.state.differences.pop(kind, None)  # A job that was resumed ends a second time.
@@ -63,8 +74,9 @@ def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -
         changes = home.changes()
         taken = folders.taken_folders(home, changes, ledger)
         of_trials = [name for name in taken if is_trial and _is_of_sweep(home, name, ledger)]
-        for name in (each for each in taken if each not in of_trials):
-            _give_up_name(home, name, is_done)
+        for name in taken:
+            if name not in of_trials:
+                _give_up_name(home, name, is_done)
         entries = tree.scan(home.path)
         home.note("pipe", special_files.pipes(home.path, entries))
         home.settle_paths(changes)
@@ -74,23 +86,44 @@ def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -
             taken = [name for name in taken if name not in of_trials]
         changes = home.changes()
         _show(home, changes, taken, ledger)
+        _place_moved(home, changes, ledger)
+        due = {}
         for name, item in changes.items():
-            if item and (new := moved_name(name, home.state.moved)) != name:
-                home.copy_out(name, item, path_of(new))
-                _record(home, new, item, ledger)
-        due = {n: i for n, i in changes.items() if (i or is_done) and not is_within(n, taken)}
+            is_deletion = item is None
+            if (is_done or not is_deletion) and not is_within(name, taken):
+                due[name] = item
         _apply_all(home, due, ledger, is_trial, is_best)
         groups = [*special_files.hard_links(entries), *home.state.hard_links]
         _restore_hard_links(home, groups, changes, ledger)
         if not (is_done or is_trial):
             home.note("unfinished", [name for name in due if _has_lost_content(home, name)])
-        for name, item in reversed([*changes.items()]) if is_done else ():
-            is_placed = name in due or is_within(name, home.state.moved)
-            if item and item.kind == "folder" and is_placed and not home.is_protected(name):
-                path = path_of(moved_name(name, home.state.moved))
-                tree.set_mode(path, home.state.modes.get(name, item.mode))
+        if is_done:
+            _set_folder_modes(home, changes, due)
     home.note_broken_paths(changes)
     return home.notes()
+
+
+def _is_own(home: HomeWorkspace, name: str, ledger: Ledger) -> bool:
+    """Return whether the project's version of an entry is one that this job has put there."""
+    return name in ledger and ledger[name].job == home.plan.id
+
+
+def _place_moved(home: HomeWorkspace, changes: Changes, ledger: Ledger) -> None:
+    """Copy the folders whose names were taken to their new names in the project."""
+    for name, item in changes.items():
+        new_name = moved_name(name, home.state.moved)
+        if item and new_name != name:
+            home.copy_out(name, item, path_of(new_name))
+            _record(home, new_name, item, ledger)
+
+
+def _set_folder_modes(home: HomeWorkspace, changes: Changes, due: Changes) -> None:
+    """Give the delivered folders their permissions. This comes last, as some may be read-only."""
+    for name, item in reversed(list(changes.items())):
+        is_placed = name in due or is_within(name, home.state.moved)
+        if item and item.kind == "folder" and is_placed and not home.is_protected(name):
+            path = path_of(moved_name(name, home.state.moved))
+            tree.set_mode(path, home.state.modes.get(name, item.mode))
 
 
 def _restore_hard_links(
@@ -99,15 +132,14 @@ def _restore_hard_links(
     """Link the delivered files that the job has linked, and note the links that are lost."""
     state = home.state
     places = {name: moved_name(name, state.moved) for name, item in changes.items() if item}
-    own = {
-        n for n, place in places.items() if place in ledger and ledger[place].job == home.plan.id
-    }
+    own = {name for name, place in places.items() if _is_own(home, place, ledger)}
     for group in groups:
         names = [name for name in group if name in own or name in state.project]
         names.sort(key=own.__contains__)
         for name in own.intersection(names[1:]):
             source = path_of(places.get(names[0], names[0]))
-            if special_files.link_copies(source, path := path_of(places[name])):
+            path = path_of(places[name])
+            if special_files.link_copies(source, path):
                 ledger[places[name]] = ledger[places[name]]._replace(stamp=stamp_at(path))
             else:
                 home.note("hard_link", [names[0], name])
@@ -134,7 +166,8 @@ def _give_up_name(home: HomeWorkspace, folder: str, is_done: bool) -> None:
     if not is_done:
         home.note("taken", [folder])
     elif folder not in home.state.moved:
-        new = home.state.moved[folder] = folders.free_name(home, folder)
+        new = folders.free_name(home, folder)
+        home.state.moved[folder] = new
         home.note_words("moved", [MOVED_TO.join(map(home.plan.relative, (folder, new)))])
         home.save()
 
@@ -165,7 +198,9 @@ def _apply_all(
         if name in renamed:
             continue
         if is_trial and stamp_at(path_of(name)) not in ("", Item("folder").stamp):
-            note = _apply_best(home, name, item, ledger) if item and is_best else ""
+            if not (item and is_best):  # Only the best trial replaces a file.
+                continue
+            note = _apply_best(home, name, item, ledger)
         else:
             note = _apply(home, name, item, ledger)
         if note:
@@ -185,7 +220,7 @@ def take_back(home: HomeWorkspace, is_trial: bool) -> None:
             if stamp_at(path_of(name)) == before:
                 continue
             original = place_in(home.kept / REPLACED, home.plan.folder, name)
-            is_own = name in ledger and ledger[name].job == home.plan.id
+            is_own = _is_own(home, name, ledger)
             if not is_own and _has_same_content(home.path / name, path_of(name)):
                 continue
             if not is_own or stamp_at(original) != before or name in home.state.merged:
@@ -220,42 +255,81 @@ def _apply_best(home: HomeWorkspace, name: str, item: Item, ledger: Ledger) -> s
 
 
 def _apply(home: HomeWorkspace, name: str, item: Item | None, ledger: Ledger) -> str:
-    """Apply one change, and return the kind of note that it needs, if any."""
+    """Apply one change, and return the kind of note that it needs, if any.
+
+    `item` is the job's version, or None if the job has deleted the entry.
+    """
     path = path_of(name)
     now = tree.item_at(path)
     before = home.state.project.get(name)
     is_unchanged = bool(now and before and now.stamp == before.stamp)
-    is_own = name in ledger and ledger[name].job == home.plan.id
     if home.is_protected(name):
         return "protected"
     if name in home.state.merged:  # Its delivery is being repeated.
         return ""
     if name in home.state.unseen:  # The job may have meant to extend it.
-        is_log = item is not None and name in home.state.appended
-        note = _append(home, name, 0, ledger) if is_log else None
-        return "unseen" if note is None else note
+        if item and name in home.state.appended:
+            note = _append(home, name, 0, ledger)
+            if note is not None:
+                return note
+        return "unseen"
+
+    # Make room for the job's version, unless the project's version has to stay.
+    is_own = _is_own(home, name, ledger)
     if now and now.kind == "folder":
         is_folder = bool(item and item.kind == "folder")
         if not is_folder and is_unchanged:
-            tree.remove(path)
+            tree.remove(path)  # This removes only an empty folder.
         if path.exists():
-            return "not_delivered" if item and not is_folder else ""
-    elif now and not is_own:
-        if item and not is_unchanged and name in ledger:
-            start_bytes = before.num_bytes if before else home.state.shown_bytes.get(name, 0)
-            is_log = bool(before and start_bytes) or name in home.state.appended
-            if is_log and (note := _append(home, name, start_bytes, ledger)) is not None:
-                return note
-        if item and not is_unchanged and _has_same_content(home.path / name, path):
+            if item and not is_folder:
+                return "not_delivered"
             return ""
-        if not is_unchanged and not (item and name in ledger):
-            return "not_delivered" if item else ""
-        # On a full disk, the project keeps its version.
-        set_aside = link_or_copy if item and item.kind == now.kind == "file" else shutil.move
-        set_aside(path, home.kept_path(name, home.kept / REPLACED))
+    elif now and not is_own:
+        if not is_unchanged:
+            note = _resolve_conflict(home, name, item, ledger)
+            if note is not None:
+                return note
+        replaced = home.kept_path(name, home.kept / REPLACED)
+        if item and item.kind == now.kind == "file":
+            link_or_copy(path, replaced)  # On a full disk, the project keeps its version.
+        else:
+            shutil.move(path, replaced)
+
     if item:
         _place(home, name, item, ledger)
-    return "shared" if now and not (is_own or is_unchanged) else ""
+    if now and not (is_own or is_unchanged):
+        return "shared"
+    return ""
+
+
+def _resolve_conflict(
+    home: HomeWorkspace, name: str, item: Item | None, ledger: Ledger
+) -> str | None:
+    """Handle a file that has changed both in the job's workspace and in the project.
+
+    Returns:
+        The kind of note if the project's file stays, which is "" if no note is needed. None means
+        that another job has written the file, and that this job's version may replace it.
+    """
+    if item is None:
+        return ""
+    is_from_other_job = name in ledger
+    if is_from_other_job:
+        before = home.state.project.get(name)
+        if before:
+            start_bytes = before.num_bytes
+        else:
+            start_bytes = home.state.shown_bytes.get(name, 0)
+        is_log = bool(before and start_bytes) or name in home.state.appended
+        if is_log:
+            note = _append(home, name, start_bytes, ledger)
+            if note is not None:
+                return note
+    if _has_same_content(home.path / name, path_of(name)):
+        return ""
+    if not is_from_other_job:
+        return "not_delivered"
+    return None
 
 
 def _place(home: HomeWorkspace, name: str, item: Item, ledger: Ledger) -> None:
@@ -267,8 +341,10 @@ def _place(home: HomeWorkspace, name: str, item: Item, ledger: Ledger) -> None:
         _record(home, name, item, ledger)
         if item.kind == "file":
             home.state.shown_bytes[name] = path.stat().st_size
-    elif item.kind == "file" and (now := tree.item_at(path)) and now.mode != item.mode:
-        tree.set_mode(path, item.mode)
+    elif item.kind == "file":
+        now = tree.item_at(path)
+        if now and now.mode != item.mode:
+            tree.set_mode(path, item.mode)
 
 
 def _record(home: HomeWorkspace, name: str, item: Item, ledger: Ledger) -> None:
@@ -285,17 +361,18 @@ def _has_same_content(source: Path, target: Path) -> bool:
 
 def _append(home: HomeWorkspace, name: str, start_bytes: int, ledger: Ledger) -> str | None:
     """Add a job's lines to the project's file, and return a kind of note, or None if it cannot."""
-    source, target = home.path / name, path_of(name)
-    if not all(
-        p.is_file()
-        and not p.is_symlink()
-        and start_bytes <= p.stat().st_size < tree.MAX_MERGED_BYTES
-        for p in (source, target)
-    ):
-        return None
-    ours, theirs = source.read_bytes(), target.read_bytes()
+    source = home.path / name
+    target = path_of(name)
+    for path in (source, target):
+        if not path.is_file() or path.is_symlink():
+            return None
+        if not start_bytes <= path.stat().st_size < tree.MAX_MERGED_BYTES:
+            return None
+    ours = source.read_bytes()
+    theirs = target.read_bytes()
     start = ours[:start_bytes]
-    if not theirs.startswith(start) or {start[-1:], theirs[-1:]} - {b"", b"\n"}:
+    has_whole_lines = start[-1:] in (b"", b"\n") and theirs[-1:] in (b"", b"\n")
+    if not (theirs.startswith(start) and has_whole_lines):
         return None
     had_content = name in home.state.project and name not in home.state.unseen
     if had_content and start_bytes in (len(ours), len(theirs)):  # One job has added nothing.
@@ -304,11 +381,13 @@ def _append(home: HomeWorkspace, name: str, start_bytes: int, ledger: Ledger) ->
         file.write(ours[start_bytes:])
     home.state.merged.append(name)
     home.save()
-    if item := tree.item_at(source):
+    item = tree.item_at(source)
+    if item:
         _record(home, name, item, ledger)
-    first, _, rest = ours.partition(b"\n")
-    is_repeated = not start_bytes and rest and theirs.startswith(first + b"\n")
-    return "same_header" if is_repeated else ""
+    first_line, _, rest = ours.partition(b"\n")
+    if not start_bytes and rest and theirs.startswith(first_line + b"\n"):
+        return "same_header"
+    return ""
 
 
 def _is_linked_file(home: HomeWorkspace, name: str) -> bool:
@@ -321,7 +400,8 @@ def _follow_rename(home: HomeWorkspace, name: str) -> bool:
         return False
     if home.state.initial[source].kind != "link" or not path_of(source).exists():
         return False
-    if os.path.lexists(path := path_of(name)):
+    path = path_of(name)
+    if os.path.lexists(path):
         shutil.move(path, home.kept_path(name, home.kept / REPLACED))
     shutil.move(path_of(source), path)
     return True

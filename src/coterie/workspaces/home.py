@@ -106,7 +106,8 @@ class HomeWorkspace:
         self.note_words(kind, map(self.plan.relative, names), machine)
 
     def note_words(self, kind: str, words: Iterable[str], machine: str = "") -> None:
-        if new := {*words}:
+        new = set(words)
+        if new:
             known = self.state.differences.setdefault(kind, {})
             known[machine] = sorted(new.union(known.get(machine, ())))
 
@@ -116,7 +117,7 @@ class HomeWorkspace:
         return [*self.state.notes, *sentences(self.state.differences, kept)]
 
     def changes(self) -> dict[str, Item | None]:
-        """Return what the job has written or deleted."""
+        """Return what the job has written or deleted, by name. A deleted entry is None."""
         if not (self.state.initial and self.path.is_dir()):
             return {}
         found = tree.changes(self.state.initial, tree.scan(self.path))
@@ -137,7 +138,12 @@ class HomeWorkspace:
 
     @contextmanager
     def ledger(self) -> Iterator[dict[str, Delivered]]:
-        """Lock the project against other jobs, and yield what jobs have put into it."""
+        """Lock the project against other jobs, and yield what jobs have put into it.
+
+        The ledger leaves out every file that has changed since a job put it there, so a user's
+        edit never counts as a job's output. Changes to the ledger are stored when the block ends,
+        even if it raises an exception.
+        """
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path = _ledger_path(self.plan)
         with FileLock(path.with_suffix(".lock")):
@@ -155,18 +161,18 @@ class HomeWorkspace:
         if not path_of(self.plan.snapshot).is_dir():
             raise JobError(f"{path_of(self.plan.snapshot)} is gone. Submit the job again.")
         try:
-            if (
-                self.kept.exists() and not self._state_path.exists()
-            ):  # An earlier job had this name.
-                (earlier := reserve_folder(self.kept.parent, self.kept.name)).rmdir()
+            if self.kept.exists() and not self._state_path.exists():
+                # An earlier job had this name.
+                earlier = reserve_folder(self.kept.parent, self.kept.name)
+                earlier.rmdir()
                 self.kept.rename(earlier)
             if self.changes():
                 self.keep(reserve_folder(self.kept, ".interrupted"))
                 for records in ("written", "exchanged"):
                     shutil.rmtree(self.run / RECORDS_FOLDER / records, ignore_errors=True)
-            self.state = State(
-                obstacle=self.state.obstacle, notes=[*filter(None, [self.plan.warning])]
-            )
+            self.state = State(obstacle=self.state.obstacle)
+            if self.plan.warning:
+                self.state.notes = [self.plan.warning]
             with self.ledger() as ledger:
                 self.save()
                 for name in sorted(ledger, reverse=True):
@@ -200,17 +206,22 @@ class HomeWorkspace:
         hidden = of_trials | {name for name in added if next(parents_of(name)) in folders}
         hidden |= {self._run_name, *filter(self._is_of_run, project)}
         project = {name: item for name, item in project.items() if name not in hidden}
-        newer = [n for n, i in project.items() if i.mtime_ns > plan.frozen_ns and n not in outputs]
         if plan.is_script:
-            self.note("newer_data", {*newer} - {*frozen})
+            newer = {name for name, item in project.items() if item.mtime_ns > plan.frozen_ns}
+            self.note("newer_data", newer - outputs - frozen.keys())
         self.state.outputs = sorted(outputs & project.keys())
-        running = {job for job in {ledger[name].job for name in outputs} if self._is_running(job)}
+        writers = {ledger[name].job for name in outputs}
+        running = {job for job in writers if self._is_running(job)}
         self.state.foreign_folders = [
             name
             for name in self.state.outputs
             if project[name].kind == "folder" and ledger[name].job in running
         ]
-        self.state.project = project | {n: i for n, p in frozen.items() if (i := tree.item_at(p))}
+        for name, path in frozen.items():
+            frozen_item = tree.item_at(path)
+            if frozen_item:
+                project[name] = frozen_item
+        self.state.project = project
         for name in [*frozen, *plan.inputs]:
             self._open_folders_above(name)
         return frozen
@@ -224,7 +235,8 @@ class HomeWorkspace:
         """Replace each link on the way to a name with a folder that links to the contents."""
         project = self.state.project
         for folder in reversed([*parents_of(name)]):
-            if (item := project.get(folder)) and item.kind != "folder":
+            item = project.get(folder)
+            if item and item.kind != "folder":
                 project[folder] = Item("folder")
                 for path in path_of(folder).glob("*"):
                     project.setdefault(f"{folder}/{path.name}", item)
@@ -233,7 +245,8 @@ class HomeWorkspace:
         plan = self.plan
         room_bytes = min(plan.max_bytes, shutil.disk_usage(self.path.parent).free // 4)
         for name, item in sorted(self.state.project.items(), key=lambda each: each[1].num_bytes):
-            source, path = frozen.get(name) or path_of(name), self.path / name
+            source = frozen.get(name) or path_of(name)
+            path = self.path / name
             room_bytes -= item.num_bytes
             if item.kind == "folder":
                 path.mkdir(parents=True, exist_ok=True)
@@ -253,21 +266,26 @@ class HomeWorkspace:
 
     def adopt_paths(self) -> None:
         """Make the paths that the job has written on other machines lead into this workspace."""
-        roots = self.plan.roots
-        relocation = Relocation(
-            {path_in(p, root): str(self.path / root) for p in self.state.places for root in roots}
-        )
-        self._relocate(relocation, [*self.changes()] if self.state.places else [])
+        if not self.state.places:
+            return
+        paths = {}
+        for place in self.state.places:
+            for root in self.plan.roots:
+                paths[path_in(place, root)] = str(self.path / root)
+        self._relocate(Relocation(paths), list(self.changes()))
 
     def settle_paths(self, names: Iterable[str]) -> None:
         """Make the paths in the job's text files lead into the project."""
         state = self.state
         targets = {root: root for root in self.plan.roots} | state.moved
         places = [str(self.path), *state.places]
-        paths = {
-            path_in(p, name): str(path_of(new)) for p in places for name, new in targets.items()
-        }
-        self._relocate(Relocation(paths | {f"{place}/": "/" for place in places}), [*names])
+        paths = {}
+        for place in places:
+            for name, new in targets.items():
+                paths[path_in(place, name)] = str(path_of(new))
+        for place in places:
+            paths[f"{place}/"] = "/"
+        self._relocate(Relocation(paths), list(names))
 
     def _relocate(self, relocation: Relocation, names: list[str]) -> None:
         own = {self.path / name: name for name in names if not self._is_of_run(name)}
@@ -285,9 +303,10 @@ class HomeWorkspace:
         for name in names:
             with suppress(PermissionError):
                 for place, machine in state.places.items():
-                    if mentions(self.path / name, [last := re.split(r"[/\\]", place)[-1]]):
+                    folder_name = re.split(r"[/\\]", place)[-1]
+                    if mentions(self.path / name, [folder_name]):
                         self.note("broken_path", [name], machine)
-                        state.lost = sorted({*state.lost, last})
+                        state.lost = sorted({*state.lost, folder_name})
                 if mentions(self.path / name, removed):
                     self.note("removed_link", [name])
 
@@ -314,7 +333,8 @@ class HomeWorkspace:
                 tree.set_mode(path, item.mode | 0o700)
         elif item.kind == "link":
             tree.remove(path)
-            if target := tree.link_target(self.path, name):
+            target = tree.link_target(self.path, name)
+            if target:
                 tree.link_within(moved_name(target, moved), moved_name(name, moved), path)
             else:
                 tree.link(os.readlink(source), path)
@@ -330,7 +350,8 @@ class HomeWorkspace:
 
         The links that do this always stay if a binary file, which is not rewritten, may need them.
         """
-        if (mark := self.path.with_suffix(".linked")).exists() and not self.state.initial:
+        mark = self.path.with_suffix(".linked")
+        if mark.exists() and not self.state.initial:
             return
         if any(is_binary(self.path / name) for name in self.changes()):
             mark.touch()
@@ -344,6 +365,7 @@ class HomeWorkspace:
 
 def moved_name(name: str, moved: Mapping[str, str]) -> str:
     """Return the name that an entry gets in the project, if its folder has got another one."""
-    return next(
-        (new + name[len(old) :] for old, new in moved.items() if is_within(name, [old])), name
-    )
+    for old, new in moved.items():
+        if is_within(name, [old]):
+            return new + name[len(old) :]
+    return name

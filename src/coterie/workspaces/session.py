@@ -92,7 +92,9 @@ class WorkspaceSession:
         self._has_succeeded = False
         self.setup: Setup | None = None
         self.error: Exception | None = None
-        self.is_leaving = self.is_dismissed = self.is_over = False
+        self.is_leaving = False
+        self.is_dismissed = False
+        self.is_over = False
 
     @property
     def is_sending(self) -> bool:
@@ -105,6 +107,14 @@ class WorkspaceSession:
         self._has_ended.set()
 
     def run(self, on_ready: Callable[[], object]) -> None:
+        """Prepare the workspace, and send the job's files home until `end` has been called.
+
+        This blocks, so call it in a thread. It calls `on_ready` once `setup` is set. A failure is
+        stored in `error` instead of being raised, and `is_over` is set in either case.
+
+        A copy of the workspace is deleted at the end. If the last attempt to send its files has
+        failed, it is kept, and the job is told where it is.
+        """
         try:
             with closing(self._client), self._resources as stack:
                 self._machine.store.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -172,7 +182,10 @@ class WorkspaceSession:
         machine = self._machine
         if machine.own_token:
             return {}
-        keys = terms.withheld if machine.accepts_code else terms.withheld | terms.offered
+        if machine.accepts_code:
+            keys = terms.withheld
+        else:
+            keys = terms.withheld | terms.offered
         own = dict(own_copies(machine.folder, terms.folder, terms, keys))
         if not machine.accepts_code:  # The job may run only the code below this machine's root.
             own = {name: path for name, path in own.items() if not is_within(name, [terms.root])}
@@ -205,9 +218,14 @@ class WorkspaceSession:
         words = [*map(location.relocate, admission.words)]
         if words and roles.PYTHON.fullmatch(words[0]):
             is_found = shutil.which(words[0], path=variables.get("PATH")) or os.sep in words[0]
-            words[0] = admission.words[0] if self._machine.own_token and is_found else python
-        # At home, a task finds its code and data through the snapshot, as its model does later.
-        root = "" if self._machine.own_token and terms.kind == "task" else str(path / terms.root)
+            if self._machine.own_token and is_found:
+                words[0] = admission.words[0]
+            else:
+                words[0] = python
+        root = str(path / terms.root)
+        if self._machine.own_token and terms.kind == "task":
+            # At home, a task finds its code and data through the snapshot, as its model does later.
+            root = ""
         return Setup(python, variables, words, str(path / terms.folder), root)
 
     def _observe(self, location: Location, admission: Admission) -> Location:
@@ -262,23 +280,34 @@ class WorkspaceSession:
                 file.seek(max(offset_bytes, file.seek(0, os.SEEK_END) - MAX_OUTPUT_BYTES))
                 output = file.read()
                 offset_bytes = file.tell()
+            if has_left:
+                phase = "left"
+            elif self.is_leaving:
+                phase = "leaving"
+            else:
+                phase = "working"
             values: dict[str, object] = {
                 "number": number,
-                "phase": "left" if has_left else "leaving" if self.is_leaving else "working",
+                "phase": phase,
                 "is_writer": self._is_writer,
                 "unsent": self._remote.unsent[:MAX_UNSENT] if self._remote else [],
                 "output": decoder.decode(output),
             }
-            if observer := self._observer:
-                findings = observer.summary(self._missing) if has_left else observer.news()
-                if self._remote and has_left:
+            observer = self._observer
+            if observer and has_left:
+                findings = observer.summary(self._missing)
+                if self._remote:
                     findings = findings.model_copy(update=self._remote.last_findings())
                 values["findings"] = findings
+            elif observer:
+                values["findings"] = observer.news()
             request = self._status.model_copy(update=values).encode()
             try:
-                self.is_dismissed |= bool(self._request(messages.STATUS, request).result())
+                if self._request(messages.STATUS, request).result():
+                    self.is_dismissed = True
             except FetchError:
-                self.is_dismissed |= self._kind == "command"  # An agent notices that itself.
+                if self._kind == "command":  # An agent notices that itself.
+                    self.is_dismissed = True
                 return
             if has_left:
                 return
@@ -296,10 +325,14 @@ def repeat_until(is_over: threading.Event, step: Callable[[], object]) -> None:
 
 def job_variables(admission: Admission, location: Location, own_path: str = "") -> dict[str, str]:
     """Return the job's variables, with which it imports the frozen copies of its packages."""
-    variables = {"PYTHONPATH": own_path} if own_path else {}
+    variables = {}
+    if own_path:
+        variables["PYTHONPATH"] = own_path
     for name, value in json.loads(admission.variables).items():
-        is_kept = roles.MACHINE_VARIABLE.fullmatch(name)
-        variables[name] = value if is_kept else location.relocate(value)
+        if roles.MACHINE_VARIABLE.fullmatch(name):
+            variables[name] = value
+        else:
+            variables[name] = location.relocate(value)
     if admission.roots and admission.search_path:
         _prepend(variables, "PYTHONPATH", [str(location.path / n) for n in admission.search_path])
     return variables

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -97,6 +97,15 @@ class ServerParams:
     push_verdicts: dict[str, Any] = field(default_factory=dict)  # which pushes count, by agent
 
 
+class _ChosenPath(NamedTuple):
+    """A path, with the objects for which it was chosen."""
+
+    strategy: Strategy
+    members: tuple[str, ...]
+    layout: Layout
+    path: RoundPath
+
+
 @dataclass
 class GroupMember:
     """The state that an agent keeps from one order of the coordinator to the next."""
@@ -157,7 +166,7 @@ class GroupMember:
         self.vectors = RoundVectors()
         self.learner.make_room = self.vectors.make_room
         self.learner.on_new_parameters = self._extend_vectors
-        self._path: tuple[object, object, object, RoundPath] | None = None
+        self._path: _ChosenPath | None = None
 
     @property
     def layout(self) -> Layout:
@@ -177,16 +186,21 @@ class GroupMember:
         members = self.membership.members
         layout = self.layout
         known = self._path
-        if not (known and known[0] is strategy and known[1] is members and known[2] is layout):
-            has_private = self.owned_task is not None and (
-                strategy.narrowed(layout) != layout or bool(self.head_buffers())
-            )
-            is_alone = members == (self.name,)
-            has_loop = self.learner.setup.user_loop is not None
-            has_loop = has_loop and not self._is_only_gpu
-            path = choose_path(strategy, layout, is_alone, has_loop, has_private)
-            self._path = known = strategy, members, layout, path
-        return known[3]
+        if (
+            known
+            and known.strategy is strategy
+            and known.members is members
+            and known.layout is layout
+        ):
+            return known.path
+        has_private = False
+        if self.owned_task is not None:
+            has_private = strategy.narrowed(layout) != layout or bool(self.head_buffers())
+        is_alone = members == (self.name,)
+        has_loop = self.learner.setup.user_loop is not None and not self._is_only_gpu
+        path = choose_path(strategy, layout, is_alone, has_loop, has_private)
+        self._path = _ChosenPath(strategy, members, layout, path)
+        return path
 
     def head_buffers(self) -> list[tuple[str, Tensor]]:
         """Return the floating-point buffers of the heads of tasks that have owners."""
@@ -200,8 +214,9 @@ class GroupMember:
     @property
     def vector_device(self) -> torch.device:
         """The device of the updates. It is the CPU unless the strategy keeps them on the GPU."""
-        keeps_device = self.active_strategy.keeps_gradients_on_device and not self._is_only_gpu
-        return self.learner.trained.device if keeps_device else torch.device("cpu")
+        if self.active_strategy.keeps_gradients_on_device and not self._is_only_gpu:
+            return self.learner.trained.device
+        return torch.device("cpu")
 
     @property
     def _is_only_gpu(self) -> bool:
@@ -220,8 +235,9 @@ class GroupMember:
     @property
     def held_round(self) -> int:
         """The last uncommitted round that this agent has computed on, or 0."""
-        pending = self.pending
-        return 0 if pending is None else max(pending.contribution.work.round, pending.next_round)
+        if self.pending is None:
+            return 0
+        return max(self.pending.contribution.work.round, self.pending.next_round)
 
     def abort_if_discarded(self) -> None:
         """Raise Aborted if a waiting order discards the round that is being computed."""
@@ -231,7 +247,12 @@ class GroupMember:
             raise Aborted("the round was discarded")
 
     def adopt_strategy(self, text: str) -> None:
-        """Switch to this strategy, starting from the global parameters."""
+        """Switch to the strategy that `text` describes, unless it is in use already.
+
+        Call this between rounds. A switch loads the global parameters into the model, and resets
+        the strategy's memory, such as residuals and outer momentum. If only the quorum differs,
+        the model and the memory stay as they are.
+        """
         if self.strategy is not None and repr(self.strategy) == text:
             return
         strategy = parse(text)
@@ -247,7 +268,8 @@ class GroupMember:
         self.learner.release_gradients()
         vector_N = self.learner.vector()
         self.memory = self.strategy.init(self.layout, vector_N)
-        self.global_params_N = vector_N if self.strategy.has_local_steps else None
+        if self.strategy.has_local_steps:
+            self.global_params_N = vector_N
 
     def open_queue(self, queue_id: str, strategy: str) -> StepQueue:
         """Begin the local steps of timed rounds, starting from the global model."""
@@ -272,7 +294,9 @@ class GroupMember:
 
     def rewound(self) -> AbstractContextManager[None]:
         """Hide the uncommitted steps temporarily, except in the trained parameters."""
-        return self.queue.rewound() if self.queue else nullcontext()
+        if self.queue:
+            return self.queue.rewound()
+        return nullcontext()
 
     def _extend_vectors(self, old_layout: Layout) -> None:
         """Extend the global parameters and the memory to parameters that were just unfrozen.
@@ -318,7 +342,9 @@ class GroupMember:
 
     def global_params(self) -> Tensor:
         """Return the parameters that all agents agreed on last."""
-        return self.learner.vector() if self.global_params_N is None else self.global_params_N
+        if self.global_params_N is None:
+            return self.learner.vector()
+        return self.global_params_N
 
     @contextmanager
     def global_params_loaded(self) -> Iterator[None]:
@@ -382,8 +408,11 @@ class GroupMember:
         return sketch_of(self._shared_values())
 
     def _shared_values(self) -> list[Tensor]:
-        trained = self.learner.trained
-        values = trained.parameters if self.global_params_N is None else self._global_parts()
+        values: Sequence[Tensor]
+        if self.global_params_N is None:
+            values = self.learner.trained.parameters
+        else:
+            values = self._global_parts()
         parts = dict(zip(self.layout.names, values, strict=True))
         return [parts[name] for name in self.shared_names()]
 
@@ -414,12 +443,14 @@ class GroupMember:
         self, work: RoundWork, batches: Batches, compute_s: float, now_s: float
     ) -> None:
         """Record a computation on some batches that has just ended."""
-        waited_s, self.waited_s = self.waited_s, 0.0
+        waited_s = self.waited_s
+        self.waited_s = 0.0
         compute_s -= waited_s
         work.exchange_s += waited_s
         work.compute_s += compute_s
         self.pending_report.padding_s += compute_s * self.learner.padding_fraction(batches)
-        if num_samples := sum(map(len, batches)):
+        num_samples = sum(map(len, batches))
+        if num_samples:
             self.pending_report.add_compute_time(num_samples, len(batches), compute_s, now_s)
 
     def report_if_separate(
@@ -432,7 +463,8 @@ class GroupMember:
     def send_report(self) -> effects.EffectGenerator[None]:
         """Report the rounds that were committed since the last report."""
         message = self.pending_report.to_message(self.membership.version, self.get_granted_cores)
-        self.pending_report = PendingReport(started_at_s=(yield effects.Now(awaits_device=False)))
+        now_s = yield effects.Now(awaits_device=False)
+        self.pending_report = PendingReport(started_at_s=now_s)
         if message is not None:
             rate = learning_rate_of(self.learner.optimizer)
             input_s = self.learner.inputs.take_waited_s() if self.times_input else 0.0
@@ -455,27 +487,33 @@ class GroupMember:
         """Return the time after which this round is reported, with its update's deviation."""
         if round_number == self.digest_round:
             return -math.inf
-        is_alone = len(self.membership.members) == 1
-        interval_s = ALONE_REPORT_INTERVAL_S if is_alone else REPORT_INTERVAL_S
-        return self.pending_report.started_at_s + interval_s
+        if len(self.membership.members) == 1:
+            return self.pending_report.started_at_s + ALONE_REPORT_INTERVAL_S
+        return self.pending_report.started_at_s + REPORT_INTERVAL_S
 
     def reconnect_message(self) -> Reconnected:
         """Describe this agent and its progress to a coordinator that does not know it."""
         assert self.hello is not None
+        reports = list(self.sent_reports)
         unsent = self.pending_report.to_message(self.membership.version)
+        if unsent is not None:
+            reports.append(unsent)
         return Reconnected(
             hello=self.hello,
             ready=self.learner.ready(),
             group_version=self.membership.version,
             round=self.committed_round,
-            reports=reports_to_repeat(self.name, (*self.sent_reports, *filter(None, [unsent]))),
+            reports=reports_to_repeat(self.name, tuple(reports)),
         )
 
     def cancel_round(self) -> None:
         """Give up the pending contribution, because its round will be computed again."""
-        if self.pending is not None and self.script_state and self.repeats_aborted_steps:
+        if self.pending is None:
+            return
+        if self.script_state and self.repeats_aborted_steps:
             self.script_state.repeat_step()
-        if self.pending is not None and (user_loop := self.learner.setup.user_loop) is not None:
+        user_loop = self.learner.setup.user_loop
+        if user_loop is not None:
             user_loop.undo_turns()
         self.drop_pending()
 
@@ -489,10 +527,12 @@ class GroupMember:
 
     def resume(self, files: Mapping[str, bytes]) -> None:
         """Resume from a checkpoint with this agent's own state, or else with another agent's."""
-        take_snapshot = self.restore_snapshot if state_file(self.name) in files else self.copy_peer
         snapshot = Snapshot.from_files(files, self.name)
         weights = with_own_frozen(self.learner, snapshot.weights, files[MODEL_FILE])
-        take_snapshot(replace(snapshot, weights=weights))
+        if state_file(self.name) in files:
+            self.restore_snapshot(replace(snapshot, weights=weights))
+        else:
+            self.copy_peer(replace(snapshot, weights=weights))
 
     def take_over(self, chunk: StateChunk) -> None:
         """Receive a chunk of a lone agent's state, and resume from it once it is complete."""
@@ -503,10 +543,12 @@ class GroupMember:
 
     def snapshot(self) -> Snapshot:
         """Return views of the state after the last committed round. Use them within `rewound`."""
-        local = None
+        local_params_N = None
         if self.queue is None and not self.has_global_params():
-            local = self.learner.trained.value_parts()
-        script = {"script": self.script_state.state_dict()} if self.script_state else {}
+            local_params_N = Concatenation(self.learner.trained.value_parts())
+        script = {}
+        if self.script_state:
+            script["script"] = self.script_state.state_dict()
         return Snapshot(
             round=self.committed_round,
             strategy=repr(self.strategy) if self.strategy else "",
@@ -514,7 +556,7 @@ class GroupMember:
             agreed_N=Concatenation(self._global_parts()),
             weights=self.learner.weight_views(self.constrained_params()),
             private=self.learner.private_state() | script,
-            here_N=None if local is None else Concatenation(local),
+            here_N=local_params_N,
         )
 
     def restore_snapshot(self, snapshot: Snapshot) -> None:
@@ -527,14 +569,17 @@ class GroupMember:
         self.learner.restore(snapshot.weights, snapshot.private)
         self.rollouts = RolloutState()
         agreed_N = as_vector(snapshot.agreed_N)
-        self.learner.load_vector(
-            agreed_N if snapshot.here_N is None else as_vector(snapshot.here_N)
-        )
+        if snapshot.here_N is None:
+            self.learner.load_vector(agreed_N)
+        else:
+            self.learner.load_vector(as_vector(snapshot.here_N))
         self.committed_round = snapshot.round
         self.strategy = parse(snapshot.strategy) if snapshot.strategy else None
         self.memory = tuple(snapshot.memory)
-        has_local_steps = self.strategy is not None and self.strategy.has_local_steps
-        self.global_params_N = agreed_N if has_local_steps else None
+        if self.strategy is not None and self.strategy.has_local_steps:
+            self.global_params_N = agreed_N
+        else:
+            self.global_params_N = None
         self.drop_pending()
 
     def copy_peer(self, snapshot: Snapshot) -> None:

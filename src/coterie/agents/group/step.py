@@ -77,10 +77,25 @@ HOST_TIME = effects.Now(awaits_device=False)
 def train_round(
     member: GroupMember, round_number: int, data_epoch: int, leases: Mapping[str, Lease]
 ) -> EffectGenerator[Outcome]:
-    """Make one attempt at a round. If it raises `Aborted`, `synchronize` resumes it."""
+    """Make one attempt at a round: compute this agent's update, exchange it, and apply the result.
+
+    Every agent of the group calls this with the same round and leases. An agent without samples
+    in the round calls it too, because it needs the result.
+
+    Returns:
+        COMMITTED if the result has been applied, IN_BACKGROUND if the exchange overlaps with the
+        next round, or RESTART if the group has changed and the caller has to try again.
+
+    Raises:
+        Aborted: If the round was interrupted, as by the loss of an agent. Wait for the next
+            membership. If `member.pending` then still holds this round's contribution, call
+            `synchronize`, which exchanges it without computing it again.
+    """
     strategy = member.active_strategy
-    if strategy.exchange.quorum and (yield from _accept_closed_round(member, round_number, leases)):
-        return Outcome.COMMITTED
+    if strategy.exchange.quorum:
+        was_closed = yield from _accept_closed_round(member, round_number, leases)
+        if was_closed:
+            return Outcome.COMMITTED
     work = begin_round(member, round_number, data_epoch, leases)
     can_abort = member.pending is None and member.learner.setup.user_loop is None
     if member.receives_samples and work.batches and can_abort:
@@ -89,8 +104,9 @@ def train_round(
     update_N = yield from compute(member, work)
     if isinstance(update_N, Outcome):
         return update_N
+    # No local variable keeps the update or the contribution, which may be as large as the model.
     member.pending = PendingSync((yield from encode(member, work, update_N)), commit)
-    del update_N  # of a large model, only the packet is kept
+    del update_N
     member.cohort = member.shares(leases).cohort
     if strategy.overlap:
         collective = build_collective(member, member.pending.contribution)
@@ -101,7 +117,16 @@ def train_round(
 
 
 def synchronize(member: GroupMember) -> EffectGenerator[None]:
-    """Exchange the pending contribution, or wait for its exchange to end, and apply the result."""
+    """Exchange the pending contribution, or wait for its exchange to end, and apply the result.
+
+    Call this only while `member.pending` is set. The result is applied at most once, because
+    committing it clears `member.pending`.
+
+    Raises:
+        Aborted: If the group has failed. If that happened during the exchange, nothing has been
+            applied and the contribution is still pending. If it happened afterwards, the round is
+            committed.
+    """
     assert member.pending is not None
     contribution = member.pending.contribution
     began_s = yield HOST_TIME
@@ -135,12 +160,16 @@ def begin_round(
     """Cut this agent's lease into batches, and tell a user's loop which ones to prefetch."""
     lease = leases.get(member.name, NO_LEASE)
     batches = list(member.sample_order.batches(data_epoch, lease))
-    if (user_loop := member.learner.setup.user_loop) is not None:
+    user_loop = member.learner.setup.user_loop
+    if user_loop is not None:
         user_loop.upcoming_batches = lambda: [*batches, *_next_batches(member, data_epoch, leases)]
-        has_grid = any(other.grid for other in leases.values())
-        user_loop.round_plan = RoundPlan(member.name, leases) if has_grid else None
+        if any(other.grid for other in leases.values()):
+            user_loop.round_plan = RoundPlan(member.name, leases)
+        else:
+            user_loop.round_plan = None
         user_loop.batch_ratio = _batch_ratio(member, lease, leases, user_loop.batch_size)
-    if (count_round := member.learner.setup.count_round) is not None:
+    count_round = member.learner.setup.count_round
+    if count_round is not None:
         count_round(round_number, member.name, leases)
     member.learner.stated_weight = None
     work = RoundWork(round_number, lease.num_samples, len(batches), data_epoch=data_epoch)
@@ -187,14 +216,17 @@ def compute(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Ou
         # No other agent waits for an asynchronous one, so the server has to be told.
         if isinstance(error, LoopEnded) and not member.active_strategy.exchange.asynchronous:
             raise
-        work.loss_sum, work.skip_reason = 0.0, str(error)
+        work.loss_sum = 0.0
+        work.skip_reason = str(error)
     finally:
         member.is_computing = False
     if work.skip_reason:
         return (yield from _skip_round(member, work))
     if work.missed_step_reason:
         yield _skipped_message(member, work.round, work.missed_step_reason)
-    member.num_skipped_rounds = member.num_skipped_rounds + 1 if work.missed_step_reason else 0
+        member.num_skipped_rounds += 1
+    else:
+        member.num_skipped_rounds = 0
     return update_N
 
 
@@ -249,7 +281,9 @@ def _take_idle_step(member: GroupMember, work: RoundWork) -> EffectGenerator[Non
 def _take_local_steps(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
     """Step on each batch. The previous round's exchange may overlap with the first steps."""
     scales = private_parameters.gradient_scales(member, work.round, work.shares.leases)
-    num_overlapping = member.active_strategy.overlap if member.pending is not None else 0
+    num_overlapping = 0
+    if member.pending is not None:
+        num_overlapping = member.active_strategy.overlap
     work.loss_sum = yield from _run_steps(member, work, work.batches[:num_overlapping], scales)
     if not (yield from _finish_previous_sync(member, work.round)):
         return Outcome.RESTART
@@ -264,9 +298,12 @@ def _take_local_steps(member: GroupMember, work: RoundWork) -> EffectGenerator[T
 def _run_steps(
     member: GroupMember, work: RoundWork, batches: Batches, gradient_scales: Mapping[str, float]
 ) -> EffectGenerator[float]:
+    """Take a local step on each batch, and return the sum of the samples' losses."""
     learner = member.learner
     proximal_mu = member.active_strategy.proximal_mu
-    global_params_N = member.global_params().to(learner.trained.device) if proximal_mu else None
+    global_params_N = None
+    if proximal_mu:
+        global_params_N = member.global_params().to(learner.trained.device)
 
     def step(batch: list[int]) -> float:
         try:
@@ -279,7 +316,7 @@ def _run_steps(
             return sum(map(step, some))
 
     loss_sum = 0.0
-    middle = -(-len(batches) // 2)  # two timings reveal a change of speed
+    middle = math.ceil(len(batches) / 2)  # Two timings reveal a change of speed.
     for half in (batches[:middle], batches[middle:]):
         if half:
             loss_sum += yield from member.timed(work, partial(run, half), half)
@@ -341,13 +378,20 @@ def _next_batches(
 
 
 def encode(member: GroupMember, work: RoundWork, update_N: Tensor) -> EffectGenerator[Contribution]:
-    """Apply the transforms that precede the exchange, and weigh the update."""
+    """Apply the transforms that precede the exchange, and weigh the update.
+
+    After local steps, `update_N` holds the local parameters. It may be overwritten with their
+    difference from the global ones, so the caller must not read it again. The strategy's next
+    memory is returned in the contribution, and becomes the agent's only when the round counts.
+    """
     strategy = member.active_strategy
     path = member.path
     began_s = yield HOST_TIME
     update_N = update_N.to(member.vector_device)
-    global_params_N = update_N if member.global_params_N is None else member.global_params_N
-    if member.global_params_N is not None and not work.skip_reason:
+    global_params_N = member.global_params_N
+    if global_params_N is None:  # Strategies that exchange gradients keep no global parameters.
+        global_params_N = update_N
+    elif not work.skip_reason:
         torch.sub(global_params_N, update_N, out=update_N)
     if not update_N.is_cpu:  # A new or restored memory is on the CPU.
         member.memory = tree_map(lambda v: v if v is None else v.to(update_N.device), member.memory)
@@ -382,14 +426,23 @@ def _weight(member: GroupMember, work: RoundWork) -> float:
 
 
 def exchange(member: GroupMember, pending: PendingSync) -> EffectGenerator[Agreement]:
-    """Combine this agent's contribution with those of the others."""
+    """Combine this agent's contribution with those of the others, without changing the model.
+
+    Returns:
+        The combined update with the weight of each agent, and the strategy's next memory.
+
+    Raises:
+        Aborted: If the group has failed. The contribution can be exchanged again in the next one.
+        TrainingError: If no agent has contributed, unless their scripts have all skipped the step.
+    """
     contribution = pending.contribution
     try:
         if member.path.is_own_mean and contribution.weight > 0:
             weights = contribution.work.shares.weights_of(member.cohort)
             return SyncResult(contribution.payload, weights), contribution.memory
         if pending.collective is not None:
-            handle, pending.collective = pending.collective, None  # it is over even if it fails
+            handle = pending.collective
+            pending.collective = None  # It is over even if it fails.
             return cast("Agreement", (yield effects.FinishCollective(handle)))
         if member.active_strategy.exchange.transport == "server":
             missing = own_missing(member, contribution)
@@ -414,7 +467,10 @@ def build_collective(member: GroupMember, contribution: Contribution) -> Collect
     among = partial(_strategy_collective, member, contribution)
     if isinstance(grouping, Pipeline) and len(member.cohort) >= grouping.min_members:
         weights = grouping.effective_weights(weights)
-        weight = 0.0 if contribution.work.skip_reason else weights[member.name]
+        if contribution.work.skip_reason:
+            weight = 0.0
+        else:
+            weight = weights[member.name]
     if isinstance(grouping, Islands):
         collective = between_fast_groups(member, contribution, grouping, among)
     else:
@@ -506,7 +562,9 @@ def apply(
     update_N = contribution.update_N
     if agreed.private_P is not None:
         update_N = private_parameters.merge_private_values(member, contribution, agreed.private_P)
-    global_params_N = update_N if member.global_params_N is None else member.global_params_N
+    global_params_N = member.global_params_N
+    if global_params_N is None:
+        global_params_N = update_N
     if member.path.applies_in_place:
         large_vectors.apply_in_place(strategy, agreed.vector_K, global_params_N, memory, ctx)
         member.memory = memory
@@ -569,7 +627,9 @@ def finish_round(member: GroupMember, work: RoundWork, began_s: float) -> Effect
     report.add_round(work, member.cohort)
     if work.round == member.digest_round:
         report.digest = member.digest()
-        report.sketch = member.sketch() if member.sends_sketch else None
+        report.sketch = None
+        if member.sends_sketch:
+            report.sketch = member.sketch()
         report.digest_s = (yield HOST_TIME) - now_s
         report.realign_s = member.realign_s
         member.realign_s = 0.0
@@ -634,7 +694,10 @@ def _step_on_streamed_mean(
     reduce = cast("Reduce", member.active_strategy.exchange)
     weights = shares.cohort_weights
     counted = shares.counted
-    total_weight = shares.total_weight if reduce.weighted else len(counted)
+    if reduce.weighted:
+        total_weight = shares.total_weight
+    else:
+        total_weight = len(counted)
     factor = reduce.weigh(weights.get(member.name, 0.0)) / total_weight
     batch = work.batches[0] if work.batches else []
     mean_N = learner.next_send_buffer()
@@ -649,11 +712,15 @@ def _step_on_streamed_mean(
     except Aborted:  # before the backward pass began
         return (yield from _compute_gradient(member, work))
     is_agreed = is_complete and math.isfinite(mean_N.sum())
-    abort = (yield from _confirm_result(member)) if is_agreed else None
-    now_s = yield HOST_TIME
-    work.loss_sum, work.exchange_s = loss * len(batch), now_s - began_s - computed_s
+    abort = None
     if is_agreed:
-        member.cohort, member.last_result = counted, RoundResult(work.round, mean_N, weights)
+        abort = yield from _confirm_result(member)
+    now_s = yield HOST_TIME
+    work.loss_sum = loss * len(batch)
+    work.exchange_s = now_s - began_s - computed_s
+    if is_agreed:
+        member.cohort = counted
+        member.last_result = RoundResult(work.round, mean_N, weights)
         if now_s > report_due_s:
             member.pending_report.norms = update_norms(member, work, None, mean_N, weights)
         is_mean = member.active_strategy.keeps_gradients_on_device
@@ -753,13 +820,15 @@ def update_norms(
     else:
         parts = [(slice(None), fragments.take(own.update_N, layout, shared))]
     dots = [each.dot(other) for where, each in parts for other in (each, agreed_K[where])]
-    square, product = torch.stack(dots).view(-1, 2).sum(0) if dots else agreed_K.new_zeros(2)
+    if dots:
+        square, product = torch.stack(dots).view(-1, 2).sum(0)
+    else:
+        square, product = agreed_K.new_zeros(2)
     products = start_copy_to_host(torch.stack([square, agreed_K.dot(agreed_K), product]).detach())
-    weight_fraction = (
-        counted[member.name] / sum(counted.values())
-        if strategy.exchange.weighted
-        else 1 / len(counted)
-    )
+    if strategy.exchange.weighted:
+        weight_fraction = counted[member.name] / sum(counted.values())
+    else:
+        weight_fraction = 1 / len(counted)
     return UpdateNorms(products, float(work.num_samples), weight_fraction)
 
 
@@ -795,8 +864,12 @@ def with_missing(
     agreed, memory = yield from collective
     shared = strategy.shared(member.layout, contribution.work.round)
     names = []
-    if zero := zero_gradients(agreed.vector_K, shared):
-        missing = set(own_missing(member, contribution) if contribution.weight > 0 else zero)
+    zero = zero_gradients(agreed.vector_K, shared)
+    if zero:
+        if contribution.weight > 0:
+            missing = set(own_missing(member, contribution))
+        else:
+            missing = set(zero)
         num_present = torch.tensor([name not in missing for name in zero], dtype=torch.float32)
         if strategy.exchange.has_consensus:  # so that all agents have found the same zeros
             num_present = yield effects.AllReduce(num_present)

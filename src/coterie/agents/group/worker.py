@@ -92,16 +92,22 @@ class Worker(GroupMember):
     barrier = 0, False  # the position at which the scripts last met under timed rounds
 
     def run_loop(self) -> effects.EffectGenerator[str]:
-        """Carry out orders until told to stop, and return the reason."""
+        """Carry out the coordinator's orders until the run ends, and return the reason.
+
+        A driver runs this generator and performs the effects that it yields. An exception in the
+        user's code does not end the loop. It is reported to the coordinator, which decides what
+        happens next. Any other CoterieError fails the run, and is kept in `failure`.
+        """
         try:
             if self.receives_samples:
                 yield effects.PrefetchLeases(self.learner)
             yield from self.send_remarks()
             while True:
                 try:
-                    order = (
-                        self.backlog.popleft() if self.backlog else (yield from next_order(self))
-                    )
+                    if self.backlog:
+                        order = self.backlog.popleft()
+                    else:
+                        order = yield from next_order(self)
                     yield from self._handle_order(order)
                 except Exception as error:
                     if not is_of_user_code(error):
@@ -154,16 +160,7 @@ class Worker(GroupMember):
                 step_s = self.learner.evaluator.copies.step_s if self.times_input else 0.0
                 yield effects.SendMessage(simulator_profile(self.learner, order, step_s))
             case ProbeSteps():
-                self.batch_in_progress = max(order.batch_sizes)
-                free_bytes = self.hello.memory_bytes if self.hello else math.inf
-                is_awaited = yield effects.WatchMessages(EndProbe)
-                began_s = yield effects.Now()
-                profile = yield from self.profile_steps(self.learner, order, free_bytes, is_awaited)
-                if profile.timings:
-                    _free_scratch_copy(self.layout)
-                seconds = (yield effects.Now()) - began_s
-                more = {"cores": self.get_granted_cores(), "seconds": seconds}
-                yield effects.SendMessage(profile.model_copy(update=more))
+                yield from self._probe_steps(order)
             case EndProbe() | Welcome():
                 pass  # The probe has ended already, or the welcome was repeated.
             case QueuedLease():
@@ -177,6 +174,19 @@ class Worker(GroupMember):
                     yield from self._change_membership(order)
             case _ if order.group_version == self.membership.version:  # other orders are outdated
                 yield from self._handle_group_order(order)
+
+    def _probe_steps(self, order: ProbeSteps) -> effects.EffectGenerator[None]:
+        """Time steps at the ordered batch sizes, and send the timings to the coordinator."""
+        self.batch_in_progress = max(order.batch_sizes)
+        free_bytes = self.hello.memory_bytes if self.hello else math.inf
+        is_awaited = yield effects.WatchMessages(EndProbe)
+        began_s = yield effects.Now()
+        profile = yield from self.profile_steps(self.learner, order, free_bytes, is_awaited)
+        if profile.timings:
+            _free_scratch_copy(self.layout)
+        seconds = (yield effects.Now()) - began_s
+        more = {"cores": self.get_granted_cores(), "seconds": seconds}
+        yield effects.SendMessage(profile.model_copy(update=more))
 
     def _change_membership(self, membership: Membership) -> effects.EffectGenerator[None]:
         if membership.at_once:  # the others have left a synchronisation that still runs
@@ -221,7 +231,8 @@ class Worker(GroupMember):
                 self.best_sender.chunk_bytes = order.chunk_bytes
                 yield from share_evaluation(self, order)
                 return
-            if (evaluation := (yield from evaluate(self, order))) is None:
+            evaluation = yield from evaluate(self, order)
+            if evaluation is None:
                 return
         except Aborted:
             yield from wait_for_membership(self)
@@ -256,9 +267,10 @@ class Worker(GroupMember):
             has_begun = yield effects.AwaitUserLoop(request)
         self.learner.follow_script()  # it may have unfrozen a part of the model
         self.has_loop_ended = not has_begun
-        yield effects.SendMessage(
-            UserEpochStarted(data_epoch=order.data_epoch) if has_begun else UserLoopEnded()
-        )
+        if has_begun:
+            yield effects.SendMessage(UserEpochStarted(data_epoch=order.data_epoch))
+        else:
+            yield effects.SendMessage(UserLoopEnded())
 
     def _catch_up(self, is_final: bool = False) -> effects.EffectGenerator[None]:
         """Let a script that has received a state reach it. This time is not part of any step."""
@@ -269,6 +281,11 @@ class Worker(GroupMember):
     # -- rounds -----------------------------------------------------------------------------------
 
     def _run_block(self, block: Block) -> effects.EffectGenerator[None]:
+        """Train on a block of rounds, in their order.
+
+        A round is skipped if this agent has computed on it already, or if a change of the group
+        has made it void.
+        """
         if self.strategy is not None and repr(self.strategy) != block.strategy:
             yield from finish_sync(self)
         self.learner.inputs.expect(upcoming_batches(self, block))
@@ -288,7 +305,8 @@ class Worker(GroupMember):
             self.trust = block.trust
             self.rollout_order = block.rollout
             self.streams_gradients = block.hands_out
-            if (user_loop := self.learner.setup.user_loop) is not None:
+            user_loop = self.learner.setup.user_loop
+            if user_loop is not None:
                 user_loop.keeps_whole = block.keeps_whole
             yield from self._enter_epoch(block)
             if self.active_strategy.exchange.asynchronous:
@@ -324,6 +342,11 @@ class Worker(GroupMember):
     def _run_round(
         self, round_number: int, block: Block, leases: dict[str, Lease]
     ) -> effects.EffectGenerator[None]:
+        """Attempt a round until it is committed, waiting for a new group after each abort.
+
+        This returns earlier if the round's exchange continues in the background, if the round has
+        become void, or if this agent is no longer in the group.
+        """
         while self.committed_round < round_number and self.name in self.membership.members:
             if self._is_outdated(block, round_number):
                 return
@@ -346,7 +369,8 @@ class Worker(GroupMember):
                 if outcome is Outcome.IN_BACKGROUND:
                     return
             except (Aborted, LoopEnded) as error:
-                self.has_loop_ended |= isinstance(error, LoopEnded)
+                if isinstance(error, LoopEnded):
+                    self.has_loop_ended = True
                 yield from wait_for_membership(self)
 
     def _skip_round(self, round_number: int) -> effects.EffectGenerator[None]:
@@ -415,7 +439,9 @@ def _score_if_best(metrics: Mapping[str, float], wanted: WantedWeights | None) -
     if wanted is None:
         return None
     score = BestScore.of(metrics, wanted.best, wanted.num_steps, wanted.num_epochs)
-    return score if score.beats(wanted.known_value) else None
+    if not score.beats(wanted.known_value):
+        return None
+    return score
 
 
 # -- asynchronous rounds ---------------------------------------------------------------------------
@@ -424,7 +450,11 @@ def _score_if_best(metrics: Mapping[str, float], wanted: WantedWeights | None) -
 def push_round(
     member: GroupMember, round_number: int, data_epoch: int, leases: Mapping[str, Lease]
 ) -> effects.EffectGenerator[None]:
-    """Take local steps, push the update, and continue from the server's response."""
+    """Take local steps, push the update, and continue from the server's response.
+
+    Call this in place of `train_round` if the strategy is asynchronous. The server decides whether
+    the update counts. An agent that has no lease, or is no longer in the group, does nothing.
+    """
     if member.name not in leases or member.name not in member.membership.members:
         return
     member.cohort = (member.name,)

@@ -190,13 +190,16 @@ class SubmitCommand(Command):
     """Accepts the options of `submit` among those of the job's command, but not after a script."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Move the options of `submit` before the job's command, and then parse as usual."""
         own = _option_lengths(self)
         theirs: dict[str, int] = {}
         front: list[str] = []
         words: list[str] = []
         while args and args[0] != "--":
             name, has_value, _ = args[0].partition("=")
-            length = 1 if has_value else (own | theirs).get(name, 1)
+            length = 1
+            if not has_value:
+                length = (own | theirs).get(name, 1)
             if length > len(args):
                 break
             if name in own and name not in theirs:
@@ -213,8 +216,13 @@ class SubmitCommand(Command):
 
 
 def _option_lengths(command: Any) -> dict[str, int]:
-    options = [each for each in command.params if each.param_type_name == "option"]
-    return {name: 1 if o.is_flag else 2 for o in options for name in (*o.opts, *o.secondary_opts)}
+    """Return the number of words that each option of a command takes, including its name."""
+    lengths = {}
+    for parameter in command.params:
+        if parameter.param_type_name == "option":
+            for name in (*parameter.opts, *parameter.secondary_opts):
+                lengths[name] = 1 if parameter.is_flag else 2
+    return lengths
 
 
 @expand_options(SubmitOptions)
@@ -293,7 +301,9 @@ def _dependencies(queue: Queue, names: Sequence[str]) -> list[Entry]:
 
 
 def _ordered_after(submission: Submission, earlier: Sequence[Entry]) -> Submission:
-    outputs = {*submission.batch_outputs}.union(*(e.submission.batch_outputs for e in earlier))
+    outputs = set(submission.batch_outputs)
+    for entry in earlier:
+        outputs.update(entry.submission.batch_outputs)
     values = {"after_jobs": [each.id for each in earlier], "batch_outputs": sorted(outputs)}
     return submission.model_copy(update=values)
 
@@ -304,8 +314,9 @@ def _without_run(words: list[str]) -> list[str]:
         return ["python", *words[1:]]
     if words[0] == "run" and words[1:] and words[1].endswith(".sh"):
         return ["bash", *words[1:]]
-    is_own = words[0] == "coterie" and (COMMANDS.keys() - MODEL_COMMANDS) & {*words[1:2]}
-    return words[1:] if is_own else words
+    if words[0] == "coterie" and words[1:] and words[1] in COMMANDS.keys() - MODEL_COMMANDS:
+        return words[1:]
+    return words
 
 
 def _request(
@@ -318,7 +329,8 @@ def _request(
     from coterie.workspaces.consent import Consent
 
     await_restart(queue)
-    if problem := pool_problem(queue):
+    problem = pool_problem(queue)
+    if problem:
         raise JobError(problem)
     chosen = _chosen_devices(queue, options.on or [])
     is_command = words[0] not in COMMANDS
@@ -339,10 +351,14 @@ def _request(
     _check_effects(words[0], options)
     if not Path(options.score_file).resolve().is_relative_to(Path.cwd()):
         raise JobError("All trials would share that score file. Write it within this folder.")
-    consent = consent if options.remember else consent.with_remembered()
+    if not options.remember:
+        consent = consent.with_remembered()
     variables = consent.variables()
-    for name in (each for each in consent.secrets if variables[each] in " ".join(words)):
-        raise JobError(f"The queue stores arguments. Let the job read the variable {name} instead.")
+    for name in consent.secrets:
+        if variables[name] in " ".join(words):
+            raise JobError(
+                f"The queue stores arguments. Let the job read the variable {name} instead."
+            )
     if is_command:
         check_command(words, awaits_jobs=bool(options.after))
     with suppress(OSError):
@@ -356,12 +372,17 @@ def _request(
         )
     for name in sorted(MISPLACED_OPTIONS & {w.partition("=")[0] for w in words}):
         offered.append(f"Your program gets {name}. If it is meant for the pool, put it first.")
+    if any(device.get("is_own") for device in chosen):
+        chosen = []  # The pool's own machine has everything that the job needs.
     return Request(
-        *(words, runs, options.min_devices, options.max_devices),
+        words=words,
+        runs=runs,
+        min_devices=options.min_devices,
+        max_devices=options.max_devices,
         score_file=options.score_file,
         is_command=is_command,
         is_resumable=options.resumable,
-        only_on=() if any(each.get("is_own") for each in chosen) else chosen,
+        only_on=chosen,
         awaits_jobs=bool(options.after),
         consent=consent,
         on_frozen=lambda job, frozen: offered.extend(describe_offer(job, frozen)),
@@ -442,18 +463,17 @@ def _training_job(
         )
         job = load_job(path)
         num_train = prepared.num_train
-    else:
-        options = _options(
-            train.TrainOptions if command == "train" else train.ScriptRunOptions, given
-        )
+    elif command == "train":
+        options = _options(train.TrainOptions, given)
         overrides = [*options.overrides(), *parse_overrides(given["changed_keys"] or ())]
-        if isinstance(options, train.TrainOptions):
-            with ExitStack() as stack:
-                paths = given["paths"]
-                job, path = train.load_job_or_data(paths, options, overrides, write_output, stack)
-        else:
-            path = Path(given["words"][0])
-            job = script_job(path, given["words"][1:], {}, overrides)
+        with ExitStack() as stack:
+            paths = given["paths"]
+            job, path = train.load_job_or_data(paths, options, overrides, write_output, stack)
+    else:
+        run_options = _options(train.ScriptRunOptions, given)
+        overrides = [*run_options.overrides(), *parse_overrides(given["changed_keys"] or ())]
+        path = Path(given["words"][0])
+        job = script_job(path, given["words"][1:], {}, overrides)
     own = JobRuns(job, path, request.runs, is_generated=command == "finetune")
     resumed = own.resume_path(given["resume"], given["resume_from"])
     return own.recorded(resumed), resumed, num_train
@@ -475,7 +495,9 @@ def _sweep(
     changed_keys = [*(given["changed_keys"] or ())]
     has_own_schedule = any(each.strip().startswith("scheduler") for each in changed_keys)
     if request.words[0] == "finetune":  # A swept limit replaces the default one.
-        changed_keys += [f"{a.key}={a.values[0]}" for a in space.axes if a.key.startswith("until.")]
+        for axis in space.axes:
+            if axis.key.startswith("until."):
+                changed_keys.append(f"{axis.key}={axis.values[0]}")
     job, _, num_train = _training_job(
         {**given, "changed_keys": changed_keys}, request, write_output
     )
@@ -487,8 +509,10 @@ def _sweep(
 
 
 def _check_not_queued(queue: Queue, resumed: Path | None) -> None:
-    for entry in queue.active() if resumed else ():
-        if resumed and entry.submission.run_path.resolve() == resumed.resolve():
+    if resumed is None:
+        return
+    for entry in queue.active():
+        if entry.submission.run_path.resolve() == resumed.resolve():
             raise JobError(f"{entry.name} is already in the queue. Wait for it, or cancel it.")
 
 
@@ -516,16 +540,18 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
     for option, port in (("--port", options.port), ("--grpc-port", options.grpc_port)):
         if port == 0:
             raise JobError(f"A queued server needs a port that stays the same. Set {option}.")
-        for other in Queue().active() if port else ():
+        if port is None:
+            continue
+        for other in Queue().active():
             if port in (other.submission.http_port, other.submission.grpc_port):
                 raise JobError(
                     f"{other.name} has the port {port}. Choose another one with {option}, or "
                     "cancel that server first."
                 )
     source, after = _served_source(given["source"][0], request.runs)
-    if after and source.newest_version(options.step):
-        after = 0
-    elif not (after or source.newest_version(options.step)):
+    if source.newest_version(options.step):
+        after = 0  # It need not wait for the job that still trains the model.
+    elif not after:
         raise JobError(
             f"{source.name} has no weights yet. Submit the server once it has saved some."
         )
@@ -552,7 +578,8 @@ def _model_job(
     from coterie.pool.submission import submit_at_home, submit_server
     from coterie.serving.replicas.invitation import check_sendable
 
-    command, files = request.words[0], given.get("files")
+    command = request.words[0]
+    files = given.get("files")
     if submitted.sweep or submitted.trials or submitted.best or given.get("engine") == "ray":
         raise JobError(
             f"A queued `{command}` has no --sweep, --trials, --best or --engine. Remove it."
@@ -564,17 +591,20 @@ def _model_job(
     if command == "predict":
         if not (files and given["out"]):
             raise JobError("A queued `predict` has no screen. Name an input file, and add --out.")
-        (options := _options(PredictOptions, given)).order("")
+        options = _options(PredictOptions, given)
+        options.order("")  # This raises for invalid options.
     elif command == "evaluate" and files:
         options = _options(EvaluateOptions, given)
-        options = None if needs_one_machine(source, files, options, request.runs) else options
+        if needs_one_machine(source, files, options, request.runs):
+            options = None
     if options is None:
         needs = {"after": after, "model": str(source.path.resolve())}
         return submit_at_home(name, request, queue).model_copy(update=needs)
     replace(options, listen="pool").check()
     if not request.awaits_jobs:
         check_files(source, files or (), options.out)
-    check_sendable(source := options.sent_source(source))
+    source = options.sent_source(source)
+    check_sendable(source)
     num_devices = max(options.agents or 1, options.placement.num_stages or 1)
     submission = submit_server(
         name, source.job, num_devices, request, source.path, source.is_huggingface
@@ -604,15 +634,20 @@ def _describe(queue: Queue, entries: Sequence[Entry], offered: Sequence[str]) ->
     from coterie.pool.overview import NO_POOL
     from coterie.pool.sweeps.results import metric_of
 
-    lines = [
-        f"Queued {each.name} as job {each.id}. Its folder is {each.submission.run_folder}."
-        for each in entries
-    ]
-    if sweep := entries[0].submission.sweep:
+    sweep = entries[0].submission.sweep
+    if sweep:
         best = metric_of(entries[0])
+        direction = "lowest" if best.is_lower_better else "highest"
         lines = [
             f"Queued the sweep {sweep} as jobs {entries[0].id} to {entries[-1].id}.",
-            f"To rank its trials by the {'lowest' if best.is_lower_better else 'highest'} "
-            f"{best.metric}, run: coterie trials {sweep}",
+            f"To rank its trials by the {direction} {best.metric}, run: coterie trials {sweep}",
         ]
-    return [*lines, *offered] if queue.has_pool() else [*lines, *offered, NO_POOL]
+    else:
+        lines = [
+            f"Queued {each.name} as job {each.id}. Its folder is {each.submission.run_folder}."
+            for each in entries
+        ]
+    lines += offered
+    if not queue.has_pool():
+        lines.append(NO_POOL)
+    return lines

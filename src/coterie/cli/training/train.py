@@ -143,10 +143,9 @@ class LearnOptions(RayOptions, StartOptions, MachineOptions):
 
     def settings(self) -> RunSettings:
         """Return the settings that these options give."""
-        values = vars(self) | {
-            "encrypt": not self.no_encrypt,
-            "speeds": None if self.speeds is None else _parse_speeds(self.speeds),
-        }
+        values = vars(self) | {"encrypt": not self.no_encrypt}
+        if self.speeds is not None:
+            values["speeds"] = _parse_speeds(self.speeds)
         return RunSettings(**{f.name: values.get(f.name, f.default) for f in fields(RunSettings)})
 
     def overrides(self) -> list[str]:
@@ -330,7 +329,8 @@ def load_job_or_data(
     from coterie.config.job import load_job
     from coterie.data.files.sources import DataSource
 
-    if not options.is_data(data := DataSource.of(paths)):
+    data = DataSource.of(paths)
+    if not options.is_data(data):
         return load_job(paths[0], overrides), paths[0]
     if options.resume or options.resume_from or options.continues:
         raise JobError(
@@ -389,26 +389,37 @@ def launch_and_exit(
 ) -> None:
     """Run a job, show its events, and exit with its exit code.
 
+    This is the last call of a command, because it ends with `typer.Exit`. If the run was
+    interrupted or the user's code has raised an exception, it first prints how to resume the run,
+    where that is possible.
+
     After a successful run, `finish` receives its folder and returns more fields for the summary.
     By default, a fine-tuning shows the comparison that its log holds. `options` are for `launch`.
     """
     from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 
-    with fork_server_for(job), inviting_before_run(job, write_output) if invites else nullcontext():
+    with fork_server_for(job), ExitStack() as stack:
+        if invites:
+            stack.enter_context(inviting_before_run(job, write_output))
         from coterie.launch.start.choose_trainer import launch
 
         gc.freeze()  # Collecting the imported modules would delay the exit.
         with screen as shown, showing_how_to_join(job, invites, shown, write_output) as show:
             result = launch(job, show=show, **options)
-    has_raised = bool(split_traceback(str(result.summary.get("error", "")))[1])
-    may_resume = result.exit_code == EXIT_INTERRUPTED or has_raised
-    if may_resume and (command := result.resume_command):
-        write_output(None, [f"to resume: {command}{_invite_options(job) if invites else ''}"])
+    _, traceback_text = split_traceback(str(result.summary.get("error", "")))
+    if result.exit_code == EXIT_INTERRUPTED or traceback_text:
+        command = result.resume_command
+        if command:
+            if invites:
+                command += _invite_options(job)
+            write_output(None, [f"to resume: {command}"])
     if finish is None and getattr(job.task, "kind", None) == "language_model":
         from coterie.launch.finetuning import show_logged_comparison
 
         finish = partial(show_logged_comparison, job, write_output)
-    more = finish(result.folder) if finish and result.exit_code == 0 else {}
+    more: Mapping[str, Any] = {}
+    if finish and result.exit_code == 0:
+        more = finish(result.folder)
     exit_with_summary({**result.summary, **more}, result.exit_code, write_output)
 
 
@@ -663,8 +674,11 @@ def federate_and_exit(
         with nullcontext(on_screen) if options.simulate else joining as show:
             result = launch_federation(job, options.simulate, runs, resume, show)
     if result.exit_code and (command := result.resume_command):
-        command = command.replace("train", "federate", 1) + " --simulate" * options.simulate
-        command += _invite_options(job) if options.invite else ""
+        command = command.replace("train", "federate", 1)
+        if options.simulate:
+            command += " --simulate"
+        if options.invite:
+            command += _invite_options(job)
         write_output(None, [f"to resume: {command}"])
     exit_with_summary(result.summary, result.exit_code, write_output)
 
@@ -687,4 +701,6 @@ def _load_job(path: Path, options: FederateFlags) -> Job:
         )
     check_named_code(job)
     check_installed(job)
-    return inviting_job(job, overrides) if options.invite else job
+    if options.invite:
+        return inviting_job(job, overrides)
+    return job

@@ -92,7 +92,12 @@ class SingleDeviceRun:
         return self.learner.num_steps + self._steps_of_others
 
     def train(self, warning: str = "") -> RunEnd:
-        """Train until a limit is reached. The caller handles exceptions with `fail_by`."""
+        """Train until a limit is reached or the run is interrupted, and end the run's log.
+
+        Call this once, and call `restore` before it to resume. A run that reaches its limit ends
+        with an evaluation and a checkpoint. An interrupted run skips that evaluation. Pass an
+        exception from the user's code to `fail_by`, which saves the steps that were complete.
+        """
         run = self.run
         began_cpu_s = time.process_time()
         run.start_clock()
@@ -142,6 +147,7 @@ class SingleDeviceRun:
         return not torch.equal(self.learner.vector(), params_N)
 
     def _train_epoch(self) -> None:
+        """Train on the rest of the current epoch, or until the run has to stop."""
         learner = self.learner
         record = self._record
         lease = record.begin_epoch()
@@ -159,7 +165,8 @@ class SingleDeviceRun:
                     loss = learner.step(batch)
             except Aborted:
                 break
-            self._compute_s += (step_s := time.perf_counter() - began_s)
+            step_s = time.perf_counter() - began_s
+            self._compute_s += step_s
             self._padding_s += step_s * learner.padding_fraction([batch])
             record.add_step(self.num_steps, len(batch), loss)
             self._callbacks.end_batch(index, record.epoch_loss)
@@ -171,7 +178,8 @@ class SingleDeviceRun:
         self._log_committed()
         if record.is_epoch_complete:
             self._is_saved = False
-            self.run.log(epoch := record.end_epoch())
+            epoch = record.end_epoch()
+            self.run.log(epoch)
             self._evaluate_if_worthwhile()
             if (record.is_evaluation_due or self._needs_scores) and not self._is_adaptive:
                 self._evaluate()
@@ -183,7 +191,8 @@ class SingleDeviceRun:
         yield from self._stream.batches(*next(later))
 
     def _log_committed(self) -> None:
-        if committed := self._record.commit():
+        committed = self._record.commit()
+        if committed:
             self.run.log(committed)
 
     def _report_progress(self) -> None:
@@ -234,7 +243,8 @@ class SingleDeviceRun:
         return evaluation_time_s(self.job.until, self._minutes)
 
     def _evaluate_if_worthwhile(self) -> None:
-        if (evaluator := self.learner.evaluator) is None:
+        evaluator = self.learner.evaluator
+        if evaluator is None:
             return
         occasion = evaluator.occasion(self._record.epochs_done)
         if evaluator.is_last_chance(self._minutes, evaluator.copies.step_s):
@@ -245,11 +255,11 @@ class SingleDeviceRun:
 
     def _score(self, occasion: Occasion) -> dict[str, float] | None:
         """Return the metrics, or None if the evaluation of a policy has ended without any."""
-        if (evaluator := self.learner.evaluator) is None:
+        evaluator = self.learner.evaluator
+        if evaluator is None:
             return self.learner.score()
-        return (
-            evaluator.evaluate(occasion, self._record.epochs_done, self._evaluation_time_s) or None
-        )
+        metrics = evaluator.evaluate(occasion, self._record.epochs_done, self._evaluation_time_s)
+        return metrics or None
 
     def _evaluate(self, occasion: Occasion = "required") -> None:
         self._log_data_warnings()
@@ -263,11 +273,14 @@ class SingleDeviceRun:
         if metrics is None:
             return
         baseline = self.learner.baseline.scores()
-        duration_s, self._baseline_s = time.monotonic() - began_s + self._baseline_s, 0.0
-        if losses := self.learner.baseline.batch_losses():
+        duration_s = time.monotonic() - began_s + self._baseline_s
+        self._baseline_s = 0.0
+        losses = self.learner.baseline.batch_losses()
+        if losses:
             self.run.log(losses.event())
         self.run.log(self._record.add_evaluation(metrics, duration_s, baseline))
-        if best := self.run.new_best(metrics, self.num_steps, self._record.epochs_done):
+        best = self.run.new_best(metrics, self.num_steps, self._record.epochs_done)
+        if best:
             parts = tensor_parts(self.learner.weight_views(), best.to_metadata())
             self.run.save_best(copy_parts(parts))
 
@@ -298,8 +311,9 @@ class SingleDeviceRun:
         start = replace(self._record.start_event(STRATEGY_TEXT), prepared_s=command_age_s())
         run.start(start, self._resumed, warning)
         meta = self._resumed.meta if self._resumed else {}
-        if changed := checkpoint.changed_order_warning(self.learner.order_digest, meta):
-            run.warn(changed)
+        order_warning = checkpoint.changed_order_warning(self.learner.order_digest, meta)
+        if order_warning:
+            run.warn(order_warning)
         run.log(events.Agent(member=AGENT_NAME, state="ready"))
         signature = self.learner.signature()
         run.log(events.ModelSignature(**signature.model_dump()))

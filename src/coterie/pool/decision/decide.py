@@ -80,7 +80,12 @@ class Move(NamedTuple):
 
 
 def decide(jobs: Sequence[Demand], devices: Sequence[Device]) -> Decision:
-    """Return the devices of each job. Deciding again on that result changes nothing."""
+    """Return the devices of each job, and the reason why it has those or waits.
+
+    This is a pure function. The pool calls it when its jobs or devices change, and at regular
+    intervals. A device goes to at most one job, and a device that its owner holds goes to none.
+    Deciding again on the result changes nothing.
+    """
     by_name = {device.name: device for device in devices}
     division = _Division([without_doubtful_speeds(job, by_name) for job in jobs], devices)
     for _ in range(MAX_PASSES):
@@ -127,7 +132,8 @@ class _Division:
         return bool(changed)
 
     def _give(self, name: str, job: Forecast | None) -> None:
-        if (holder := self.holders.pop(name, None)) is not None:
+        holder = self.holders.pop(name, None)
+        if holder is not None:
             self.given[holder].remove(name)
         if job is not None:
             self.holders[name] = job
@@ -158,8 +164,10 @@ class _Division:
             return Urgency(Tier.HAS_TURN, tie_break=self.turns.index(job))
         left_s = job.left_s
         if job in self.running:
-            left_s = left_s / (MARGIN * job.doubt) - 2 * job.start_s
-            left_s = left_s if job.is_measured else -MAX_HORIZON_S
+            if job.is_measured:
+                left_s = left_s / (MARGIN * job.doubt) - 2 * job.start_s
+            else:
+                left_s = -MAX_HORIZON_S
         return Urgency(
             Tier.BY_PRIORITY,
             negative_priority=-job.job.priority,
@@ -177,16 +185,20 @@ class _Division:
         for num_older, job in enumerate(self.jobs):
             # Turns would take up all the time of a long queue if every job were equally patient.
             patience_s = PATIENCE_S * (1 + num_older / max(1, len(self.names)))
-            patience_s *= 2 if job.job.priority < 0 else 1
-            turn_s = TURN_S + 10 * job.start_s if job.is_measured else PATIENCE_S
+            if job.job.priority < 0:
+                patience_s *= 2
+            if job.is_measured:
+                turn_s = TURN_S + 10 * job.start_s
+            else:
+                turn_s = PATIENCE_S
             is_due = job.job.waited_s >= patience_s and job.job.running_s < turn_s
             if is_due and not self._is_pinned(job):
                 due.append(job)
         turns: list[Forecast] = []
         for job in sorted(due, key=lambda job: job not in self.running):
-            if len(turns) <= len(self.names) // 4 and (
-                job in self.running or job.is_enough([d.name for d in free if job.can_use(d)])
-            ):
+            if len(turns) > len(self.names) // 4:
+                break
+            if job in self.running or job.is_enough([d.name for d in free if job.can_use(d)]):
                 turns.append(job)
         return turns
 
@@ -207,10 +219,12 @@ class _Division:
         names = self.given[job]
         if len(names) < 2 or self._is_fixed(job):
             return
-        limit = job.max_devices if job.job.is_server else job.job.max_devices or len(names)
-        for name in sorted(
-            {*names} - {*self._needed(job, names)}, key=lambda n: (job.speeds[n], n)
-        ):
+        if job.job.is_server:
+            limit = job.max_devices
+        else:
+            limit = job.job.max_devices or len(names)
+        spare = set(names) - set(self._needed(job, names))
+        for name in sorted(spare, key=lambda name: (job.speeds[name], name)):
             if len(names) > limit or job.job.measured.declined.get(name) in names:
                 self._give(name, None)
 
@@ -228,7 +242,8 @@ class _Division:
                 if blocked and is_lasting and self._outranks(blocked, job):
                     self.reserved_for[job] = blocked
                 self._admit(job)
-            if names := self.given[job]:
+            names = self.given[job]
+            if names:
                 needed = self._needed(job, names)
                 self.needed = self.needed.difference(names).union(needed)
                 for name in needed:
@@ -256,16 +271,20 @@ class _Division:
             self.needed.discard(name)
         if job in self.reserved_for:
             return
-        costs = {
-            name: cost
-            for name in self.open
-            if name not in own
-            and job.can_use(self.devices[name])
-            and (cost := self._cost_of_taking(name, job)) is not None
-        }
+        costs = self._costs([name for name in self.open if name not in own], job)
         others = sorted(costs, key=lambda name: DeviceRank(costs[name], -job.speeds[name]))
         for name in _fewest(job, own + others):
             self._give(name, job)
+
+    def _costs(self, names: Sequence[str], job: Forecast) -> dict[str, Cost]:
+        """Return the cost of each of these devices that a job can use and may take."""
+        costs = {}
+        for name in names:
+            if job.can_use(self.devices[name]):
+                cost = self._cost_of_taking(name, job)
+                if cost is not None:
+                    costs[name] = cost
+        return costs
 
     def _cost_of_taking(self, name: str, job: Forecast) -> Cost | None:
         """Return how much it hurts to give a device to a waiting job, or None if it may not."""
@@ -276,10 +295,13 @@ class _Division:
         is_peer = job.job.priority == holder.job.priority
         if name in self.needed:
             # A job that may never yield does not interrupt its peers on the chance of being short.
-            cost = Cost(Harm.STOPS_JOB, tie_break=-self.places[holder])
-            return cost if outranks or job.can_resume else None
+            if outranks or job.can_resume:
+                return Cost(Harm.STOPS_JOB, tie_break=-self.places[holder])
+            return None
         if holder.job.is_server:
-            return Cost(Harm.UNLOADS_MODEL) if outranks or (is_peer and job.job.is_server) else None
+            if outranks or (is_peer and job.job.is_server):
+                return Cost(Harm.UNLOADS_MODEL)
+            return None
         rate = holder.rate(self.given[holder])
         loss = rate - holder.rate([each for each in self.given[holder] if each != name])
         if outranks or is_peer or loss < rate * MIN_SPEEDUP / 2:
@@ -289,20 +311,16 @@ class _Division:
 
     def _add_replicas(self, server: Forecast) -> None:
         while 0 < len(self.given[server]) < server.max_devices:
-            costs = {
-                name: cost
-                for name in self.names
-                if (
-                    (holder := self.holders.get(name)) is None or self._yields(holder, server, name)
-                )
-                and server.can_use(self.devices[name])
-                and (cost := self._cost_of_taking(name, server)) is not None
-            }
+            offered = []
+            for name in self.names:
+                holder = self.holders.get(name)
+                if holder is None or self._yields(holder, server, name):
+                    offered.append(name)
+            costs = self._costs(offered, server)
             if not costs:
                 return
-            self._give(
-                min(costs, key=lambda name: DeviceRank(costs[name], -server.speeds[name])), server
-            )
+            best = min(costs, key=lambda name: DeviceRank(costs[name], -server.speeds[name]))
+            self._give(best, server)
 
     def _yields(self, holder: Forecast, job: Forecast, name: str) -> bool:
         """Return whether a job gives up a device only so that another one gets faster."""
@@ -315,8 +333,10 @@ class _Division:
     def _is_movable(self, name: str) -> bool:
         """Return whether a device is idle, is only now being assigned, or has settled in."""
         job = self.holders.get(name)
-        if job is None or not self.before[job]:
-            return job is None or not job.job.is_server
+        if job is None:
+            return True
+        if not self.before[job]:
+            return not job.job.is_server
         if job.job.is_server or not job.is_measured or self._is_fixed(job):
             return False
         return name not in self.before[job] or self.assigned_s[name] > 2 * job.join_s(name)
@@ -396,11 +416,14 @@ class _Division:
         left_s = job.left_s - join_s * job.rate(self.before[job])
         horizon_s = min(MAX_HORIZON_S, join_s + max(0.0, left_s) / rate)
         loss = 0.0
-        if (holder := self.holders.get(name)) is not None:
+        holder = self.holders.get(name)
+        if holder is not None:
             held = self.given[holder]
-            left = [each for each in held if each != name] + ([returned] if returned else [])
-            if returned and not holder.can_use(self.devices[returned]):
-                return 0.0
+            left = [each for each in held if each != name]
+            if returned:
+                if not holder.can_use(self.devices[returned]):
+                    return 0.0
+                left.append(returned)
             if holder.job.priority > job.job.priority or (job.is_rigid and not returned):
                 return 0.0
             if not holder.is_enough(left):
@@ -433,7 +456,8 @@ class _Division:
         running = [job for job in self.order if self.given[job]]
         reasons = {}
         for job in self.order:
-            if names := self.given[job]:
+            names = self.given[job]
+            if names:
                 has_idle = any(map(job.can_use, idle))
                 reasons[job.job.id] = why_it_runs(job, names, job in self.turns, has_idle)
             else:
