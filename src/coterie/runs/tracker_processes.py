@@ -15,6 +15,7 @@ from typing import Any
 
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.machine.console.shell_commands import shell_words
+from coterie.machine.doubling_delay import DoublingDelay
 from coterie.machine.processes.child_process import start_process
 from coterie.machine.processes.python_command import module_command
 from coterie.runs.log.event_log import WARNING_PREFIX
@@ -82,7 +83,7 @@ class TrackerProcesses:
         return missing
 
     def _keep(self, name: str) -> None:
-        retry_s = RETRY_S
+        delay = DoublingDelay(RETRY_S, MAX_RETRY_S)
         known_reason = ""
         while reason := self._run(name):
             was_last = self._has_ended.is_set()
@@ -93,8 +94,8 @@ class TrackerProcesses:
                 )
             if was_last:
                 return
-            self._has_ended.wait(retry_s)
-            retry_s = min(2 * retry_s, MAX_RETRY_S)
+            self._has_ended.wait(delay.seconds)
+            delay.double()
             known_reason = reason
         self._complete.add(name)
 

@@ -11,6 +11,7 @@ from threading import Event, Thread
 from typing import Generic, Protocol, TypeVar
 
 from coterie.errors import quoted
+from coterie.machine.doubling_delay import DoublingDelay
 
 _LOGGER = logging.getLogger("coterie.serving")
 
@@ -58,20 +59,20 @@ class NewerModels(Generic[Model]):
         self, version: str, use: Callable[[Model], object], wait: Callable[[float], bool]
     ) -> None:
         """Call `use` with each newer model, until `wait(seconds)` returns True."""
-        check_s = CHECK_S
-        while not wait(check_s):
+        delay = DoublingDelay(CHECK_S, MAX_CHECK_S)
+        while not wait(delay.seconds):
             try:
                 newest = self.newest_version()
                 if newest not in ("", version):
                     use(self.open_newest())
                     version = newest
-                    check_s = CHECK_S
+                    delay.reset()
             except Exception as error:
-                check_s = min(2 * check_s, MAX_CHECK_S)
+                delay.double()
                 _LOGGER.warning(
                     "The newer weights cannot be opened (%s). The server keeps those of step %s, "
                     "and tries again in %.0f s.",
                     quoted(error),
                     version,
-                    check_s,
+                    delay.seconds,
                 )

@@ -12,6 +12,7 @@ from typing import Any
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import CoterieError, quoted
+from coterie.machine.doubling_delay import DoublingDelay
 from coterie.serving.loading.source import Source
 from coterie.serving.models.model import Context
 from coterie.serving.replacing import CHECK_S, MAX_CHECK_S
@@ -128,7 +129,7 @@ class ReplicaKeeper:
         self._doubted.discard(agent)
 
     async def _follow(self, agent: RemoteAgent) -> None:
-        pause_s = CHECK_S
+        delay = DoublingDelay(CHECK_S, MAX_CHECK_S)
         version = ""
         while True:
             try:
@@ -136,14 +137,14 @@ class ReplicaKeeper:
                 if loaded and not version and not agent.is_local:
                     await self._version_of(agent)  # It knows its context only with the model.
                 version = loaded
-                pause_s = CHECK_S
+                delay.reset()
             except (CoterieError, OSError) as error:
                 if agent.is_lost:
                     return
-                pause_s = min(2 * pause_s, MAX_CHECK_S)
+                delay.double()
                 text = (
                     f"{agent.name} could not load the weights ({quoted(error)}). The server tries "
-                    f"again in {pause_s:.0f} s."
+                    f"again in {delay.seconds:.0f} s."
                 )
                 _LOGGER.warning("%s", text)
                 self._agents.tell(agent, text)
@@ -154,7 +155,7 @@ class ReplicaKeeper:
                 self._warn_if_shorter(agent.name)
                 self.pool.join(agent.name)
                 self._on_change(agent.name, "ready", "")
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(delay.seconds)
 
     async def _version_of(self, agent: RemoteAgent) -> str:
         model = (await agent.call("replica.describe")).values

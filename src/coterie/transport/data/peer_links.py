@@ -22,6 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from coterie.machine.doubling_delay import DoublingDelay
 from coterie.machine.limits.file_limit import allow_many_connections
 from coterie.machine.network.addresses import dialable_host, is_wildcard, resolve
 from coterie.transport.connection.channels import Channel
@@ -87,7 +88,7 @@ class PeerLinks:
         self._wakeup, self._waker = socket.socketpair()
         self._waker.setblocking(False)
         self._ticked_s = -math.inf
-        self._retry_s = MIN_RETRY_S
+        self._retry_delay = DoublingDelay(MIN_RETRY_S, MAX_RETRY_S)
         self._probes: list[tuple[float, int]] = []  # a heap of times, each with a descriptor
         self.thread = threading.Thread(target=self._run, name="peer links", daemon=True)
         self.thread.start()
@@ -311,7 +312,10 @@ class PeerLinks:
         if self._probes and now_s >= self._probes[0][0]:
             self._probe(now_s)
         has_sent = sum(link.flush() for link in list(board.blocked))
-        self._retry_s = MIN_RETRY_S if has_sent else min(2 * self._retry_s, MAX_RETRY_S)
+        if has_sent:
+            self._retry_delay.reset()
+        else:
+            self._retry_delay.double()
         num_broken = len(board.broken)
         for _ in range(MAX_BATCH):
             if not self._socket.has_message():
@@ -325,7 +329,8 @@ class PeerLinks:
             del board.broken[:num_broken]
             return 0.0
         due_s = min(self._ticked_s + TICK_S, self._probes[0][0] if self._probes else math.inf)
-        return max(0.0, min(due_s - now_s, self._retry_s if board.blocked else math.inf))
+        retry_s = self._retry_delay.seconds if board.blocked else math.inf
+        return max(0.0, min(due_s - now_s, retry_s))
 
     def _probe(self, now_s: float) -> None:
         suspects: set[int | None] = {None}

@@ -13,9 +13,11 @@ from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
 from coterie.data.pretrained.hub.failures import classify
+from coterie.machine.doubling_delay import DoublingDelay
 
 PATIENCE_S = 600.0  # without any progress; the Hub's rate limits last for five minutes
 FIRST_CONTACT_S = 10.0  # A machine that has never reached the Hub is probably offline.
+FIRST_DELAY_S = 1.0
 MAX_DELAY_S = 30.0
 QUIET_S = 5.0
 CONNECT_TIMEOUT_S = 10.0
@@ -42,7 +44,7 @@ class Patience:
     def renew(self) -> None:
         """Record progress."""
         self._since_s = time.monotonic()
-        self._delay_s = 1.0
+        self._delay = DoublingDelay(FIRST_DELAY_S, MAX_DELAY_S)
         self._num_refusals = 0
         self._has_told = False
 
@@ -55,7 +57,7 @@ class Patience:
             raise error
         is_offline = failure.is_unconnected and not hub_has_responded.is_set()
         limit_s = min(self._limit_s, FIRST_CONTACT_S) if is_offline else self._limit_s
-        wait_s = failure.wait_s + self._delay_s * _jitter.uniform(0.5, 1)
+        wait_s = failure.wait_s + self._delay.seconds * _jitter.uniform(0.5, 1)
         stalled_s = time.monotonic() - self._since_s + wait_s
         if stalled_s > limit_s:
             raise error
@@ -67,7 +69,7 @@ class Patience:
                 f"{self._what}. It is retried for up to {limit_s:.0f} s.\n"
             )
         time.sleep(wait_s)
-        self._delay_s = min(2 * self._delay_s, MAX_DELAY_S)
+        self._delay.double()
 
 
 def patiently(call: Callable[[], Result], what: str, limit_s: float = PATIENCE_S) -> Result:
