@@ -254,7 +254,12 @@ class Reduce(Exchange):
                 "Reduce got an argument under both its current and its former name. Use `rule` "
                 "and `transport`, and remove `law` and `road`."
             )
-        values = {"rule": rule, "weighted": weighted, "transport": transport, "quorum": quorum}
+        values: dict[str, object] = {
+            "rule": rule,
+            "weighted": weighted,
+            "transport": transport,
+            "quorum": quorum,
+        }
         if law is not None:
             values["rule"] = law
         if road is not None:
