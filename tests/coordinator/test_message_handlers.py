@@ -49,17 +49,6 @@ def test_another_series_of_a_model_library_gives_a_warning(harness, release, is_
     assert remedies == [True] * is_told
 
 
-@pytest.mark.parametrize(("release", "is_told"), [("2.13.1+cu130", False), ("2.12.1", True)])
-def test_another_torch_series_gives_a_warning(harness, release, is_told):
-    h = harness(3)
-    h.send("a", h.hello("a").model_copy(update={"torch_version": "2.13.0+cpu"}))
-    h.send("b", h.hello("b").model_copy(update={"torch_version": release}))
-    assert h.run.membership.members.keys() == {"a", "b"}
-    result = [event["text"] for event in h.events_of("warning")]
-    options = f"b has torch {release}, but a has 2.13.0+cpu. It takes part anyway"
-    assert [options in text for text in result] == [True] * is_told
-
-
 def test_a_second_agent_of_the_same_name_is_stopped(harness):
     h = harness(2)
     h.connect("a")

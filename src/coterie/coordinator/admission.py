@@ -8,7 +8,8 @@ from itertools import islice
 
 from coterie.coordinator.owners import check_sources
 from coterie.coordinator.rounds.frozen_weights import files_for_welcome
-from coterie.coordinator.state.agents import AgentRecord, FailureDetector, device_of, torch_mismatch
+from coterie.coordinator.state.agents import AgentRecord, FailureDetector, device_of
+from coterie.coordinator.state.base_run import MAX_COMPARED_AGENTS
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.user_scripts import report_output
@@ -57,7 +58,6 @@ OTHER_BASE_WARNING = (
     "the same one to every machine and start a new run."
 )
 QUERY_INTERVAL_S = 1.0
-MAX_COMPARED_AGENTS = 8  # Later agents have been compared with these first ones too.
 
 
 def handle_hello(run: Run, hello: messages.Hello) -> None:
@@ -75,23 +75,18 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
         return
     if is_same and hello.name in membership.awaiting_reconnect:  # the welcome was lost
         membership.awaiting_reconnect.discard(hello.name)
-        outbox.send(hello.name, _welcome(run, hello.name))
+        outbox.send(hello.name, run.make_welcome(hello.name))
         return
     if run.is_ending or known:
         duplicate = f"an agent named {hello.name} is already connected"
         reason = "the run is ending" if run.is_ending else duplicate
         outbox.send(hello.name, messages.Stop(reason=reason, at_once=True))
         return
-    others = islice(membership.members.values(), MAX_COMPARED_AGENTS)
-    if warning := torch_mismatch(hello, (other.hello for other in others)):
-        outbox.log(events.RunWarning(text=warning))
     state = "returned" if hello.name in membership.last_pids else "joined"
     membership.last_pids[hello.name] = hello.pid
-    membership.members[hello.name] = AgentRecord(hello, FailureDetector(run.now_s))
-    outbox.log(events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid))
     membership.absent.discard(hello.name)
     files = files_for_welcome(run)
-    outbox.send(hello.name, _welcome(run, hello.name, len(files)))
+    run.admit(hello, state, len(files))
     for file, data in files.items():
         for chunk in split_file(-1, file, data):
             outbox.send(hello.name, chunk)
@@ -106,12 +101,6 @@ def _admit_server(run: Run, hello: messages.Hello) -> None:
     server.hello, server.detector = hello, FailureDetector(run.now_s)
     run.outbox.log(events.Server(state="joined", pid=hello.pid, seconds=server.startup_s))
     run.outbox.send(SERVER, messages.Welcome(job={}))
-
-
-def _welcome(run: Run, name: str, num_files: int = 0) -> messages.Welcome:
-    """Welcome an agent. If its script has worked before, a failed set-up may be an accident."""
-    may_retry = run.has_begun and run.membership.num_retries_left.get(name, 0) > 0
-    return run.make_welcome(name, num_files).model_copy(update={"may_retry": may_retry})
 
 
 def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:

@@ -15,14 +15,7 @@ from coterie.coordinator.ranks.connections import record_dials, settle_connectio
 from coterie.coordinator.ranks.failures import find_failure
 from coterie.coordinator.ranks.run_state import Attempt, Dials, RanksRun
 from coterie.coordinator.ranks.stalled_ranks import StalledRanks
-from coterie.coordinator.state.agents import (
-    ABSENCE_LIMIT_S,
-    EVICT_AFTER_S,
-    AgentRecord,
-    FailureDetector,
-    Liveness,
-    torch_mismatch,
-)
+from coterie.coordinator.state.agents import ABSENCE_LIMIT_S, EVICT_AFTER_S, Liveness
 from coterie.coordinator.state.base_run import BaseCoordinator
 from coterie.coordinator.user_scripts import output_events
 from coterie.coordinator.waits import Wait, WaitMonitor
@@ -99,7 +92,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         run = self.run
         run.now_s = now_s
         if isinstance(message, messages.Hello):
-            self._admit(message)
+            self._handle_hello(message)
         elif name in run.membership.members:
             run.membership.members[name].detector.record(now_s)
             try:
@@ -154,16 +147,9 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
 
     # -- messages ---------------------------------------------------------------------------------
 
-    def _admit(self, hello: messages.Hello) -> None:
+    def _handle_hello(self, hello: messages.Hello) -> None:
         run = self.run
-        members = self.run.membership.members
-        others = (each.hello for each in members.values())
-        run.say_once(events.RunWarning(text=torch_mismatch(hello, others)))
-        members[hello.name] = AgentRecord(hello, FailureDetector(run.now_s))
-        run.outbox.log(
-            events.Agent(member=hello.name, state="ready", cores=hello.cores, pid=hello.pid)
-        )
-        run.outbox.send(hello.name, run.make_welcome(hello.name))
+        run.admit(hello, "ready")  # It builds no task, because only its ranks run the script.
         if run.attempt and run.attempt.orders and hello.name not in run.attempt.ranks:
             text = f"{hello.name} stands by. It can get ranks after a failure or a resume."
             run.say_once(events.ScriptMode(text=text))

@@ -276,9 +276,10 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
                 outbox.send(SERVER, messages.Welcome(job=settings))
             return
         state = "returned" if run.membership.suspects.pop(hello.name, None) else "joined"
-        run.add_agent(hello)
-        outbox.log(events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid))
-        outbox.send(hello.name, run.make_welcome(hello.name))
+        agent = run.admit(hello, state)
+        if hello.name in run.joined_at_s:  # It may have reconnected any number of times.
+            agent.num_connections = 0
+        run.joined_at_s[hello.name] = run.now_s
 
     def _handle_capabilities(self, name: str, capabilities: TaskCapabilities) -> None:
         run = self.run

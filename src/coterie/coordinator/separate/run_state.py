@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 
 from coterie.config.job import Job
 from coterie.config.task_specs import BUDGETS, SeparateSpec
-from coterie.coordinator.state.agents import AgentRecord, FailureDetector
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.planner.placement.learners import (
@@ -238,15 +237,6 @@ class SeparateRun(BaseRun):
             self.outbox.best_weights.append((message.file, data))
 
     # -- placement --------------------------------------------------------------------------------
-
-    def add_agent(self, hello: Hello) -> None:
-        """Register an agent that has connected."""
-        agent = self.membership.members[hello.name] = AgentRecord(
-            hello, FailureDetector(self.now_s)
-        )
-        if hello.name in self.joined_at_s:  # It may have reconnected any number of times.
-            agent.num_connections = 0
-        self.joined_at_s[hello.name] = self.now_s
 
     def available_agents(self) -> list[AgentProfile]:
         """Return the agents that can train, with their speeds and failure rates."""

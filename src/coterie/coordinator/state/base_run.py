@@ -1,15 +1,17 @@
-"""The state and behaviour that runs of one model share with runs of separate tasks."""
+"""What the coordinators of one model, of separate tasks and of real ranks have in common."""
 
 from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from coterie.config.job import Job
 from coterie.config.user_code import digests
+from coterie.coordinator.state.agents import AgentRecord, FailureDetector, torch_mismatch
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.file_data import FileData
@@ -22,6 +24,8 @@ from coterie.runs.trained_time import TrainedTime
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import SERVER, Hello, Stop, Welcome, WireMessage
+
+MAX_COMPARED_AGENTS = 8  # Later agents have been compared with these first ones too.
 
 
 class BaseRun:
@@ -94,6 +98,27 @@ class BaseRun:
         """Return whether this is a server that has been replaced."""
         return hello.name == SERVER and hello.pid in self.membership.server.fenced_pids
 
+    def admit(self, hello: Hello, state: str, num_files: int = 0) -> AgentRecord:
+        """Register an agent, compare its PyTorch with the others', log it, and send it the job.
+
+        Call this once the coordinator has decided that the agent may take part.
+
+        Args:
+            hello: The agent's introduction. It replaces the record of an agent with the same name.
+            state: The state that the event log shows, such as "joined" or "returned".
+            num_files: The number of state files that the caller sends after the job.
+        """
+        members = self.membership.members
+        others = [other.hello for other in islice(members.values(), MAX_COMPARED_AGENTS)]
+        if warning := torch_mismatch(hello, others):
+            self.outbox.warn_once(warning)
+        agent = AgentRecord(hello, FailureDetector(self.now_s))
+        members[hello.name] = agent
+        event = events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid)
+        self.outbox.log(event)
+        self.outbox.send(hello.name, self.make_welcome(hello.name, num_files))
+        return agent
+
     def make_welcome(self, name: str = "", num_files: int = 0) -> Welcome:
         """Return the message that gives a new agent the job. `num_files` state files follow it."""
         return Welcome(
@@ -149,7 +174,7 @@ RunT = TypeVar("RunT", bound=BaseRun)
 
 
 class BaseCoordinator(ABC, Generic[RunT]):
-    """What both coordinators do about lost agents, invalid messages and requests to stop."""
+    """What all coordinators do about lost agents, invalid messages and requests to stop."""
 
     run: RunT
 
@@ -206,13 +231,18 @@ class Outbox:
         """Add an event for the run's log."""
         self.events.append((event.kind, event.fields()))
 
+    def warn_once(self, text: str) -> None:
+        """Log a warning, unless it was logged before."""
+        if text not in self._logged_warnings:
+            self._logged_warnings.add(text)
+            self.log(RunWarning(text=text))
+
     def log_problem(self, message: messages.Rejection | messages.DataWarning) -> None:
         """Log a rejected contribution, or a data warning unless it was logged before."""
         if isinstance(message, messages.Rejection):
             self.log(Offence(member=message.member, reason=message.reason))
-        elif message.text not in self._logged_warnings:
-            self._logged_warnings.add(message.text)
-            self.log(RunWarning(text=message.text))
+        else:
+            self.warn_once(message.text)
 
     def clear(self) -> None:
         """Empty the outbox after the engine has carried it out."""

@@ -300,6 +300,11 @@ class Run(BaseRun):
         assumed = self.membership.survey.assumed
         (assumed.add if is_assumed else assumed.discard)(pair)
 
+    def make_welcome(self, name: str = "", num_files: int = 0) -> messages.Welcome:
+        """Return an agent's welcome. If its script has worked before, it may retry its set-up."""
+        may_retry = self.has_begun and self.membership.num_retries_left.get(name, 0) > 0
+        return super().make_welcome(name, num_files).model_copy(update={"may_retry": may_retry})
+
     def make_step_probe(self) -> messages.ProbeSteps:
         """Return a request to time steps at two batch sizes."""
         sizes = sizes_to_time(self.job.batch)
