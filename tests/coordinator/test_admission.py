@@ -1,4 +1,4 @@
-"""All three coordinators admit an agent in the same way."""
+"""All three coordinators admit agents, and report to their process, in the same way."""
 
 import pytest
 
@@ -54,3 +54,13 @@ def test_another_torch_series_gives_one_warning(coordinator, release, num_warnin
     texts = [event["text"] for event in logged(coordinator, "warning")]
     assert len(texts) == num_warnings
     assert all(text.startswith(f"b has torch {release}, but a has 2.13.0+cpu.") for text in texts)
+
+
+def test_a_run_that_has_not_begun_reports_no_progress(coordinator):
+    join(coordinator, "a")
+    run = coordinator.run
+    assert (run.num_committed_samples, run.main_agent, run.script_end_reason) == (0, "", "")
+    assert run.done()["steps"] == coordinator.summary().steps == 0
+    assert run.can_relaunch == (run.job.script is not None)
+    assert run.is_folder_idle
+    assert not run.has_final_weights("a")

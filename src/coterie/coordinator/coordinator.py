@@ -17,6 +17,7 @@ from coterie.coordinator.decisions.outlier_members import reprobe_left_out
 from coterie.coordinator.decisions.simulators import end_rollouts_if_due
 from coterie.coordinator.failure_watch import FailureWatch
 from coterie.coordinator.lifecycle import run_lifecycle
+from coterie.coordinator.main_process import summary_notes
 from coterie.coordinator.message_handlers import handle_message
 from coterie.coordinator.rounds.fill_queues import fill_queues
 from coterie.coordinator.rounds.receive_files import advance_uploads
@@ -33,9 +34,10 @@ from coterie.coordinator.state.base_run import BaseCoordinator
 from coterie.coordinator.state.membership import ServerState
 from coterie.coordinator.state.planning import SYNC_COST_PRIOR
 from coterie.coordinator.state.progress import MainRole
-from coterie.coordinator.state.run_report import decision_from_event, progress_report
+from coterie.coordinator.state.run_report import decision_from_event, progress_report, summary
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
+from coterie.coordinator.user_scripts import restore_division
 from coterie.coordinator.waits import WaitMonitor
 from coterie.errors import CoterieError
 from coterie.planner.cost.throughput import Throughput
@@ -88,6 +90,9 @@ class Coordinator(BaseCoordinator[Run]):
         self.stalled = StalledAgents(self.run, self.handle_loss)
         self._num_samples = 0  # at the last tick
         self.batch_due_s: float | None = None  # when to call `end_batch` or `tick`
+
+    def restore_agreements(self, past_events: Iterable[Mapping[str, Any]]) -> None:
+        restore_division(self.run, past_events)
 
     def start(self, now_s: float) -> None:
         """Start the clock."""
@@ -184,6 +189,11 @@ class Coordinator(BaseCoordinator[Run]):
         self._advance()
         if not run.is_done:
             self._check_progress()
+
+    def summary(self) -> events.Summary:
+        results = summary(self.run)
+        results.notes = summary_notes(self.run) or events.OPTIONAL
+        return results
 
     def _is_waiting_for_agents(self) -> bool:
         run = self.run

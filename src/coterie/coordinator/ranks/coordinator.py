@@ -131,6 +131,9 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 self.handle_loss(name, messages.LeaveRequest.REASON, now_s)
         self._advance()
 
+    def summary(self) -> events.Summary:
+        return self.run.summary()
+
     def _is_waiting_for_agents(self) -> bool:
         attempt = self.run.attempt
         return attempt is None or attempt.first_step_s is None or bool(attempt.lost_agents)

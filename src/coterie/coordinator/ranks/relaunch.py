@@ -1,23 +1,15 @@
-"""Decides whether a script may start again in another mode, and announces that."""
+"""Announces that a script starts again in another mode, and hides the lines that it repeats."""
 
 from __future__ import annotations
 
 from collections import Counter
 
 from coterie.config.job import Job
-from coterie.coordinator.ranks.run_state import RanksRun
-from coterie.coordinator.separate.run_state import SeparateRun
 from coterie.coordinator.state.base_run import Outbox
-from coterie.coordinator.state.run_state import Run
 from coterie.runs.log import events
 from coterie.transport.control.rank_messages import Relaunch
 
 MAX_EARLY_LINES = 10_000  # A queued script may print for days without sharing a step.
-
-
-def has_trained(run: Run | SeparateRun | RanksRun) -> bool:
-    """Return whether the script has taken a step, after which its mode must stay."""
-    return run.has_begun and not (isinstance(run, Run) and not run.progress.ledger.num_steps)
 
 
 def relaunch_event(job: Job, request: Relaunch) -> events.ScriptMode:

@@ -94,6 +94,20 @@ class RanksRun(BaseRun):
         self._speed = RecentSpeed()
         self._said: set[str] = set()
 
+    @property
+    def can_relaunch(self) -> bool:
+        return not self.has_begun
+
+    @property
+    def is_folder_idle(self) -> bool:
+        return self.attempt is None or self.is_done
+
+    def connect_files(
+        self, exchange: Callable[[int, Collection[str]], bool], outdated: Callable[[], list[str]]
+    ) -> None:
+        self.exchange_files = exchange
+        self.outdated_files = outdated
+
     def say_once(self, event: events.ScriptMode | events.RunWarning) -> None:
         """Log a note or a warning, unless it is empty or was logged before."""
         if event.text and event.text not in self._said:
@@ -111,20 +125,15 @@ class RanksRun(BaseRun):
         """The time since the first step."""
         return self.now_s - self.training_began_s
 
-    @property
     def done(self) -> dict[str, float]:
-        """The known figures that `until` can limit."""
+        """Return the known figures that `until` can limit."""
         minutes = self.trained.total_s(self.elapsed_s) / 60 if self.has_begun else 0.0
         epochs = {} if self.progress.num_epochs is None else {"epochs": self.progress.num_epochs}
         return {"steps": self.progress.num_steps, "minutes": minutes, **epochs}
 
-    def fraction(self) -> float:
-        """Return how much of its nearest limit the run has reached."""
-        return self.limits.fraction(self.done) or 0.0
-
     def reached_limit(self) -> str:
         """Return why the run ends, or "". The ranks count steps and epochs themselves."""
-        return self.end_reason or self.limits.reached({"minutes": self.done["minutes"]})
+        return self.end_reason or self.limits.reached({"minutes": self.done()["minutes"]})
 
     def record_progress(self, attempt: Attempt, progress: TrainedSoFar) -> None:
         """Log the progress of rank 0, and what its first step has shown about the script."""
@@ -163,8 +172,8 @@ class RanksRun(BaseRun):
             can_resume=not progress.why_not_restorable,
             epochs=events.OPTIONAL if progress.num_epochs is None else progress.num_epochs,
             samples=samples,
-            fraction=self.limits.fraction(self.done),
-            eta_s=self.limits.time_left_s(self.now_s, self.done),
+            fraction=self.limits.fraction(self.done()),
+            eta_s=self.limits.time_left_s(self.now_s, self.done()),
         )
 
     def summary(self) -> events.Summary:

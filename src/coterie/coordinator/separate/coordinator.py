@@ -199,6 +199,9 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
                 self._await_any_agent()
             self._waits.report(now_s)
 
+    def summary(self) -> events.Summary:
+        return self.run.summary()
+
     def _check_progress(self) -> None:
         """Watch each agent by itself, because the others train on while one is stuck."""
         run = self.run

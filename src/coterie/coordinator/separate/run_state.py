@@ -45,6 +45,8 @@ T = TypeVar("T")
 class SeparateRun(BaseRun):
     """The agents, the learners on them, and the groups that exchange knowledge updates."""
 
+    has_transfer_graph = True
+
     def __init__(self, job: Job, num_agents: int) -> None:
         assert isinstance(job.task, SeparateSpec)
         super().__init__(job, num_agents)
@@ -132,10 +134,6 @@ class SeparateRun(BaseRun):
             "epochs": min((t.num_epochs if t else 0.0 for t in reports), default=0.0),
             "minutes": self.trained.total_s(self.elapsed_s) / 60,
         }
-
-    def fraction(self) -> float:
-        """Return how much of its nearest limit the run has reached, from 0 to 1."""
-        return self.limits.fraction(self.done()) or 0.0
 
     def reached_limit(self) -> str:
         """Describe the limit of `until` that is reached, or return ""."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import islice
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -32,6 +32,8 @@ class BaseRun:
     """A run's job, clock, agents and outbox, and how it ends."""
 
     membership: AgentRegistry
+    logs_samples = False  # whether the event log accounts for every sample
+    has_transfer_graph = False  # whether the run ends by saving which learner has taught which
 
     def __init__(self, job: Job, num_agents: int) -> None:
         self.job = job
@@ -169,6 +171,52 @@ class BaseRun:
             self.send_to_all(Stop(reason=reason, at_once=True, should_rejoin=self.is_model_lost))
             self.is_done = True
 
+    # -- defaults for what only some kinds of run have --------------------------------------------
+
+    @property
+    def num_committed_samples(self) -> int:
+        """The samples of all committed rounds, or 0 if the run has no rounds."""
+        return 0
+
+    @property
+    def last_logged_round(self) -> float:
+        """The last round whose samples are in the event log, or infinity if none are logged."""
+        return math.inf
+
+    @property
+    def can_relaunch(self) -> bool:
+        """Whether the run has a script that has taken no step, and so may still change its mode."""
+        return False
+
+    @property
+    def shares_batches(self) -> bool:
+        """Whether the run has a script whose batches the agents share."""
+        return False
+
+    @property
+    def main_agent(self) -> str:
+        """The agent that runs the main process of a script with shared batches, or ""."""
+        return ""
+
+    @property
+    def script_end_reason(self) -> str:
+        """Why a script with shared batches has ended its training, or "" if it has not."""
+        return ""
+
+    @property
+    def is_folder_idle(self) -> bool:
+        """Whether another machine's files may now replace those that the script has written."""
+        return True  # With shared batches, only the main process sends files.
+
+    def has_final_weights(self, name: str) -> bool:
+        """Return whether an agent holds the weights of the run's one model at its end."""
+        return False
+
+    def connect_files(
+        self, exchange: Callable[[int, Collection[str]], bool], outdated: Callable[[], list[str]]
+    ) -> None:
+        """Receive the methods of `FolderHub`, which only real ranks call between their attempts."""
+
 
 RunT = TypeVar("RunT", bound=BaseRun)
 
@@ -183,8 +231,15 @@ class BaseCoordinator(ABC, Generic[RunT]):
         """Continue without an agent or a server that has failed."""
 
     @abstractmethod
+    def summary(self) -> events.Summary:
+        """Return the results of the run."""
+
+    @abstractmethod
     def _advance(self) -> None:
         """Continue the run as far as its current state allows."""
+
+    def restore_agreements(self, past_events: Iterable[Mapping[str, Any]]) -> None:
+        """Adopt what the agents of a script with shared batches have agreed on before a restart."""
 
     def reject(self, name: str, reason: str, now_s: float) -> None:
         """Continue without an agent that has sent an invalid message."""

@@ -43,6 +43,7 @@ class Run(BaseRun):
     """The job with its membership, planning, measurements, progress, results and outbox."""
 
     membership: GroupMembership
+    logs_samples = True
 
     def __init__(self, job: Job, num_agents: int, resume: ResumeState | None = None) -> None:
         super().__init__(_with_recorded_order(job, resume), num_agents)
@@ -100,6 +101,31 @@ class Run(BaseRun):
     def has_begun(self) -> bool:
         """Whether a first plan was made."""
         return self.planning.plan is not None
+
+    @property
+    def num_committed_samples(self) -> int:
+        return self.progress.ledger.num_samples
+
+    @property
+    def last_logged_round(self) -> float:
+        return self.progress.ledger.last_logged_round
+
+    @property
+    def can_relaunch(self) -> bool:
+        has_trained = self.has_begun and self.progress.ledger.num_steps > 0
+        return self.shares_batches and not has_trained
+
+    @property
+    def shares_batches(self) -> bool:
+        return self.job.script is not None
+
+    @property
+    def main_agent(self) -> str:
+        return self.progress.main_agent
+
+    @property
+    def script_end_reason(self) -> str:
+        return self.progress.script_end_reason
 
     @property
     def is_interrupted(self) -> bool:

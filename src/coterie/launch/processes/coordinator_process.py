@@ -21,7 +21,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job, dump_job, load_job
@@ -31,19 +31,11 @@ from coterie.coordinator.files.backup import BackupProvider
 from coterie.coordinator.files.models import ModelProvider
 from coterie.coordinator.files.offer import RunOffer
 from coterie.coordinator.files.script_files import FolderHub
-from coterie.coordinator.main_process import summary_notes
-from coterie.coordinator.ranks.coordinator import RanksCoordinator
-from coterie.coordinator.ranks.relaunch import EarlyOutput, has_trained, relaunch_event
-from coterie.coordinator.ranks.run_state import RanksRun
-from coterie.coordinator.separate.coordinator import SeparateCoordinator
+from coterie.coordinator.ranks.relaunch import EarlyOutput, relaunch_event
 from coterie.coordinator.state.base_run import BaseRun
-from coterie.coordinator.state.run_report import summary
-from coterie.coordinator.state.run_state import Run
-from coterie.coordinator.user_scripts import restore_division
 from coterie.engines.agent_supervisor import AgentSupervisor
 from coterie.engines.processes.data_source import DataSourceProcess
 from coterie.engines.processes.local_processes import LocalAgents, ServerProcess, local_agent_names
-from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
 from coterie.launch.processes.agent_connections import AgentConnections
 from coterie.launch.processes.script_exits import (
@@ -65,7 +57,6 @@ from coterie.machine.processes.fork_client import ForkServer
 from coterie.machine.processes.parent_process import ProcessWatchdog, die_with_parent
 from coterie.machine.processes.python_command import allow_imports_from_working_folder
 from coterie.machine.processes.signals import drain, receive_signals, wake_on_signals
-from coterie.monitor.knowledge_report import save_graph
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.best_weights import known_value
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
@@ -97,6 +88,10 @@ from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk
 from coterie.transport.control.rank_messages import Relaunch
 from coterie.transport.fetch.broker import FetchBroker
+
+if TYPE_CHECKING:  # A run imports these coordinators only if it needs them.
+    from coterie.coordinator.ranks.coordinator import RanksCoordinator
+    from coterie.coordinator.separate.coordinator import SeparateCoordinator
 
 TICK_S = 0.1
 MIN_PAUSE_S = 1.0  # between two ticks, after which this process was asleep or busy
@@ -137,12 +132,14 @@ class CoordinatorProcess:
             self.job, run_folder, endpoint, launcher_pid, self._recorder.log, fork_server
         )
         self._resume = resume
-        self._hub = FolderHub(Path.cwd(), run_folder, self._recorder.log, self._is_folder_idle)
+        self._hub = FolderHub(
+            Path.cwd(), run_folder, self._recorder.log, lambda: self.coordinator.run.is_folder_idle
+        )
         self._hub.files.is_replaceable = self.job.engine.kind == "ray"
         self._set_coordinator(after_model_loss, self._past_events)
-        if isinstance(self.coordinator.run, Run) and self.job.script is not None:
+        if self.job.script is not None:
             log = StoredEvents(run_folder / EVENTS_FILE) if self.job.agents.in_pool else past_events
-            restore_division(self.coordinator.run, log)
+            self.coordinator.restore_agreements(log)
         self._will_restart = False  # if so, remote agents reconnect with the same keys
         self._parameter_server = ServerProcess(
             run_folder, endpoint, launcher_pid, fork_server=fork_server
@@ -171,14 +168,7 @@ class CoordinatorProcess:
         run.own_agents = local_agent_names(self.job) if self.job.engine.kind == "local" else None
         run.staging_folder = self._run_folder.absolute() / STAGING_FOLDER
         run.source_files, run.shipped_files = self._offer.code, self._offer.shipped_code
-        if isinstance(self.coordinator, RanksCoordinator):
-            self.coordinator.run.exchange_files = self._hub.exchange
-            self.coordinator.run.outdated_files = self._hub.outdated_files
-
-    def _is_folder_idle(self) -> bool:
-        """With shared batches, only the main process sends files, so no other one is disturbed."""
-        run = self.coordinator.run
-        return not isinstance(run, RanksRun) or run.attempt is None or run.is_done
+        run.connect_files(self._hub.exchange, self._hub.outdated_files)
 
     def serve(self) -> int:
         """Run until the end, and return the exit code."""
@@ -221,14 +211,12 @@ class CoordinatorProcess:
         """Wait for the threads and `atexit` handlers of the user's script, which may save files."""
         run = self.coordinator.run
         wait = ScriptExitWait(self._recorder.log, time.monotonic())
-        if not isinstance(run, Run) or run.job.script is None or run.is_model_lost:
-            return
-        if run.is_abandoned:
+        if not run.shares_batches or run.is_model_lost or run.is_abandoned:
             return
         while True:
             running = sorted(filter(run.has_final_weights, self._agents.running_agents()))
             self._recorder.poll_requests()
-            is_complete = run.progress.script_end_reason and not run.failure
+            is_complete = run.script_end_reason and not run.failure
             is_stopped = self._recorder.is_interrupted or not is_complete
             if wait.is_over(running, is_stopped, time.monotonic()):
                 break
@@ -236,13 +224,13 @@ class CoordinatorProcess:
             select.select([wakeup_socket], [], [], TICK_S)
             drain(wakeup_socket)
         for name in filter(run.has_final_weights, run.own_agents or ()):
-            if name == run.progress.main_agent and not run.failure:
+            if name == run.main_agent and not run.failure:
                 show_late_output(self._run_folder / f"{name}.log", self._recorder.log)
             warn_of_late_errors(self._run_folder / f"{name}.log", self._recorder.log)
 
     def _collect_script_files(self) -> None:
         run = self.coordinator.run
-        main = run.progress.main_agent if isinstance(run, Run) and not run.failure else ""
+        main = "" if run.failure else run.main_agent
         # Agents that were dismissed after SIGTERM send their last files before they exit.
         if self._offer.shares_written_files and (run.is_parked or not run.is_model_lost):
             is_final = self.job.is_queued_script and run.has_script_finished
@@ -259,12 +247,9 @@ class CoordinatorProcess:
         self._backup.serve(self._broker)
 
     def _update_backup(self) -> None:
-        coordinator = self.coordinator
-        if self.job.backup_on and coordinator.run.has_begun:
-            logged_round = math.inf  # Separate tasks log no samples.
-            if isinstance(coordinator, Coordinator):
-                logged_round = coordinator.run.progress.ledger.last_logged_round
-            self._backup.tick(logged_round, coordinator.run.is_ending)
+        run = self.coordinator.run
+        if self.job.backup_on and run.has_begun:
+            self._backup.tick(run.last_logged_round, run.is_ending)
 
     def _finish_backup(self) -> None:
         run = self.coordinator.run
@@ -359,7 +344,7 @@ class CoordinatorProcess:
         run = self.coordinator.run
         if self.job.script is None or request.earlier != self.job.script.launcher:
             return
-        if has_trained(run):
+        if not run.can_relaunch:
             reason = f"{request.reason} The other agents have already trained without that."
             self.coordinator.reject(name, reason, time.monotonic())
             return
@@ -399,9 +384,8 @@ class CoordinatorProcess:
         if (exit_code := self._parameter_server.take_exit_code()) is not None:
             reason = f"{describe_exit(exit_code)}; see {SERVER}.log"
             self.coordinator.handle_loss(SERVER, reason, time.monotonic())
-            num_samples = run.progress.ledger.num_samples if isinstance(run, Run) else 0
-            if num_samples > self._parameter_server.samples_at_exit:
-                self._parameter_server.samples_at_exit = num_samples
+            if run.num_committed_samples > self._parameter_server.samples_at_exit:
+                self._parameter_server.samples_at_exit = run.num_committed_samples
                 self._parameter_server.starts.record_progress()
             if not self._parameter_server.starts.record_exit(time.monotonic()):
                 run.fail(
@@ -419,7 +403,7 @@ class CoordinatorProcess:
         run = self.coordinator.run
         if drill is None or not run.has_begun or self._kill_at_s == math.inf:
             return
-        fraction = run.limits.shown_fraction(run.done()) if isinstance(run, Run) else run.fraction()
+        fraction = run.limits.shown_fraction(run.done())
         has_length = run.limits.expected or run.limits.until.keys() & BUDGET_KEYS
         if self._kill_at_s is None and (fraction or 0.0) >= drill.at:
             self._kill_at_s = now_s + random.Random(self.job.seed).random()
@@ -450,7 +434,7 @@ class CoordinatorProcess:
     def _flush(self) -> None:
         """Write the coordinator's events and checkpoints, and send its messages."""
         run = self.coordinator.run
-        if self.job.script is not None and not has_trained(run):
+        if run.can_relaunch:
             self._early_output.remove_repeats(run.outbox)
         self._recorder.record(run.outbox)
         for kind, fields in run.outbox.events:
@@ -492,7 +476,7 @@ class CoordinatorProcess:
             run.failure = ""  # The pool resumes the run from its last checkpoint.
         if run.is_suspending and run.has_script_finished:
             run.stop_reason = ""  # Another start would repeat its closing code.
-        has_ended = isinstance(run, Run) and run.progress.script_end_reason
+        has_ended = bool(run.script_end_reason)
         has_begun = run.has_begun or run.is_auto_resumed or self._past_events or has_ended
         is_refused = bool(run.failure) and not has_begun
         results = None if is_refused else self._summary()
@@ -507,14 +491,17 @@ class CoordinatorProcess:
         return EXIT_REFUSED if is_refused else end.exit_code
 
     def _summary(self) -> events.Summary:
-        if isinstance(self.coordinator, SeparateCoordinator):
+        """Return the coordinator's results, with the figures that only the event log has."""
+        run = self.coordinator.run
+        results = self.coordinator.summary()
+        if run.has_transfer_graph:
+            from coterie.monitor.knowledge_report import save_graph
+
             save_graph(self._run_folder)
-        if not isinstance(self.coordinator, Coordinator):
-            return self.coordinator.run.summary()
+        if not run.logs_samples:
+            return results
         stored = StoredEvents(self._run_folder / EVENTS_FILE, UNAUDITED_KINDS)
         counts = audit(chain(stored, self._recorder.unwritten_events()))
-        results = summary(self.coordinator.run)
-        results.notes = summary_notes(self.coordinator.run) or events.OPTIONAL
         if self.job.script is None:  # A script's own code between the steps is not timed.
             account = TimeAccount(StoredEvents(self._run_folder / EVENTS_FILE, UNREAD_KINDS))
             # A throttled agent would have no more than its quota if it trained alone.
@@ -561,7 +548,12 @@ def create_coordinator(
         newest_checkpoint = checkpoint.load(saved)  # for agents that died with the coordinator
         resume = ResumeState(newest_checkpoint.files, newest_checkpoint.meta)
     if not job.has_real_ranks:
+        from coterie.coordinator.separate.coordinator import SeparateCoordinator
+
         return SeparateCoordinator(job, num_agents, resume, past_events)
+
+    from coterie.coordinator.ranks.coordinator import RanksCoordinator
+
     ranks = RanksCoordinator(job, num_agents, resume, past_events)
     ranks.run.first_step_unix_s = first_step_s(run_folder)
     ranks.run.is_resumed |= ranks.run.first_step_unix_s is not None
@@ -578,6 +570,8 @@ def create_agents(
 ) -> AgentSupervisor:
     """Create the supervisor of a job's agents, on this machine or on a Ray cluster."""
     if job.engine.kind == "ray":
+        from coterie.engines.ray.remote_agents import RayAgents
+
         return RayAgents(run_folder, endpoint, log)
     return LocalAgents(job, run_folder, endpoint, launcher_pid, fork_server=fork_server)
 
