@@ -16,7 +16,6 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from coterie.errors import CoterieError, quoted
-from coterie.machine.files.byte_ranges import ByteRange
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.folder.written_files import (
     JOINED_FOLDER,
@@ -32,9 +31,9 @@ from coterie.scripts.saving import paths_being_saved
 from coterie.scripts.write_watcher import unwatched
 from coterie.transport.fetch import shared_folder as shared
 from coterie.transport.fetch.client import FetchClient
-from coterie.transport.fetch.download import Download
+from coterie.transport.fetch.download import Block, Download, list_blocks
 from coterie.transport.fetch.endpoint import ProviderUnavailable
-from coterie.transport.fetch.files import BLOCK_BYTES, block_hash, describe
+from coterie.transport.fetch.files import describe
 from coterie.transport.fetch.shared_folder import (
     Entries,
     Entry,
@@ -43,12 +42,12 @@ from coterie.transport.fetch.shared_folder import (
     FolderUse,
     as_unicode,
 )
+from coterie.transport.fetch.upload import Upload
 
 POLL_S = 0.25
 ABSENCE_S = 15.0  # of the run, after which a transfer is given up until the next try
 RETRY_S = 3.0  # after the run has put off a file; it doubles each time
 CLOCK_DRIFT_NS = 50_000  # between two reports
-MAX_OPEN_BLOCKS = 16
 MAX_OFFERED = 200
 MAX_ANNOUNCED = 1000
 MAX_QUIET_BYTES = 10**7  # Each barrier may bring a few lines of a log.
@@ -366,21 +365,16 @@ class FolderSync:
         self._retries[version] = time.monotonic() + delay_s, delay_s
 
     def _upload(self, entries: Sequence[Entry]) -> None:
-        responses = deque[Future[bytes]]()
-        for entry in entries:
-            key, path = key_of(f"{self._client.name}/{entry.name}"), self.files.project / entry.name
-            with suppress(OSError):
-                for number, listed in enumerate(entry.info.blocks):
-                    # Windows cannot replace an open file, so it is not kept open while waiting.
-                    block = ByteRange(path, number * BLOCK_BYTES, entry.info.block_bytes(number))
-                    if block_hash(data := block.read()) != listed:
-                        break  # The script is writing the next version.
-                    body = key.encode() + number.to_bytes(8) + data
-                    responses.append(self._client.request(shared.UPLOADS, body, ABSENCE_S))
-                    if len(responses) > MAX_OPEN_BLOCKS:
-                        _await_block(responses.popleft())
-        for response in responses:
-            _await_block(response)
+        blocks = [block for entry in entries for block in list_blocks(entry.name, entry.info)]
+        for response in Upload(self._send_block, self.files.project).responses(blocks):
+            # If the run could not store a block, it asks for that file again.
+            if isinstance(error := response.exception(), ProviderUnavailable):
+                raise error
+
+    def _send_block(self, block: Block, data: bytes) -> Future[bytes]:
+        key = key_of(f"{self._client.name}/{block.name}")
+        body = key.encode() + block.number.to_bytes(8) + data
+        return self._client.request(shared.UPLOADS, body, ABSENCE_S)
 
     # -- fetching ---------------------------------------------------------------------------------
 
@@ -443,9 +437,3 @@ class FolderSync:
         for entry in () if problem else entries[len(files) :]:
             folder.receive(entry, None, True, False)
         shutil.rmtree(folder.incoming, ignore_errors=True)
-
-
-def _await_block(response: Future[bytes]) -> None:
-    """Wait for an upload. A block that the run could not store makes it ask for the file again."""
-    if isinstance(error := response.exception(), ProviderUnavailable):
-        raise error

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from pathlib import Path
 
-from coterie.transport.fetch.files import BLOCK_BYTES, block_hash, describe
+from coterie.transport.fetch.download import list_blocks
+from coterie.transport.fetch.endpoint import FetchError
+from coterie.transport.fetch.files import block_hash, describe
 from coterie.transport.fetch.progress import check_free_space
 from coterie.transport.fetch.shared_folder import is_code
+from coterie.transport.fetch.upload import IncomingFile
 from coterie.workspaces import roles, tree
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.messages import Entry, entry_of
@@ -39,10 +41,12 @@ class Intake:
             for name, entry in entries.items()
             for number, block in {*enumerate(entry.info.blocks)} - present[name]
         }
-        if missing := wanted.keys() - os.listdir(self.folder):
+        # A full disk or a killed process may have left only a part of a block.
+        stored_bytes = {path.name: path.stat().st_size for path in self.folder.iterdir()}
+        if missing := [block for block, size in wanted.items() if stored_bytes.get(block) != size]:
             num_bytes = 2 * sum(wanted.values())
             check_free_space(self.folder, num_bytes, "the job's files", "Free some space.")
-            return [*missing]
+            return missing
         for name, entry in entries.items():
             item = tree.item_at(self._home.path / name)
             is_changed = present[name] not in (set(), {*enumerate(entry.info.blocks)})
@@ -70,16 +74,17 @@ class Intake:
         return {*enumerate(describe(path).blocks)} if is_usable else set()
 
     def _assemble(self, name: str, entry: Entry, present: set[tuple[int, str]]) -> Path:
+        """Build a file from the uploaded blocks and from those `present` in its last version."""
         content = self.folder / "content"
         content.unlink(missing_ok=True)
-        if present.intersection(enumerate(entry.info.blocks)):
-            shutil.copyfile(self._home.path / name, content)
-        content.touch()
-        with content.open("r+b") as file:
-            for number, block in sorted({*enumerate(entry.info.blocks)} - present):
-                file.seek(number * BLOCK_BYTES)
-                file.write((self.folder / block).read_bytes())
-            file.truncate(entry.info.num_bytes)
+        file = IncomingFile(content, entry.info)
+        for block in list_blocks(name, entry.info):
+            if (block.number, block.sha256) in present:
+                if not file.add(block.number, block.read(self._home.path / name)):
+                    raise FetchError(f"{name} changed at home while another version was arriving.")
+            elif not file.add(block.number, (self.folder / block.sha256).read_bytes()):
+                (self.folder / block.sha256).unlink()  # The next offer requests it again.
+                raise FetchError(f"A block of {name} was damaged in {self.folder}.")
         return content
 
     def _apply(self, name: str, entry: Entry, content: Path, machine: str) -> None:

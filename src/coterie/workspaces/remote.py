@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
@@ -15,12 +14,11 @@ from filelock import FileLock
 
 from coterie.config.project_files import is_in_project
 from coterie.errors import JobError
-from coterie.machine.files.byte_ranges import ByteRange
 from coterie.runs.folder.liveness import file_age_s
 from coterie.runs.folder.written_files import JOINED_FOLDER, WrittenFiles, key_of
-from coterie.transport.fetch.download import Download
-from coterie.transport.fetch.files import BLOCK_BYTES
-from coterie.transport.fetch.shared_folder import is_code, is_hidden
+from coterie.transport.fetch.download import Block, Download, list_blocks
+from coterie.transport.fetch.shared_folder import is_code, is_hidden, name_files
+from coterie.transport.fetch.upload import Upload
 from coterie.workspaces import messages, roles, special_files, tree
 from coterie.workspaces.messages import Admission, Entry, Terms, WorkspaceChanges, entry_of
 from coterie.workspaces.stored_paths import Relocation, path_in
@@ -29,7 +27,6 @@ from coterie.workspaces.stored_records import StoredRecords
 MAX_CACHE_BYTES = 20 * 10**9
 MAX_COPIED_BYTES = 8 * 10**9  # of one of the machine's own files
 KEPT_S = 7 * 86_400  # for a workspace whose files could not be sent
-MAX_OPEN_BLOCKS = 16
 NO_SPACE = "Free some space, or set COTERIE_WORKSPACES to a folder on another disk."
 Request = Callable[[str, bytes], Future[bytes]]
 
@@ -119,10 +116,11 @@ class RemoteWorkspace:
             return
         entries = {name: entry_of(self.path, name) for name in due}
         offer = WorkspaceChanges(visit=visit, entries=entries).encode()
-        if blocks := self._request(messages.OFFERS, offer).result():
-            self._upload(entries, {*blocks.decode().split()})
-            if self._request(messages.OFFERS, offer).result():
-                raise JobError("A file has changed while it was being sent.")
+        if blocks := self._offer(offer, entries):
+            self._upload(blocks)
+            if blocks := self._offer(offer, entries):
+                names = name_files(block.name.removeprefix(f"{self._folder}/") for block in blocks)
+                raise JobError(f"{names} changed or became unreadable during the transfer.")
         self._sent = {name: item for name, item in {**self._sent, **due}.items() if item}
         self.unsent = [name for name in self.unsent if name not in due]
 
@@ -149,18 +147,20 @@ class RemoteWorkspace:
             if is_handled and not (is_hidden(name) or is_code(name, content)):
                 yield f"{self._folder}/{name}"
 
-    def _upload(self, entries: Mapping[str, Entry], blocks: set[str]) -> None:
-        responses = deque[Future[bytes]]()
+    def _offer(self, offer: bytes, entries: Mapping[str, Entry]) -> list[Block]:
+        """Return the blocks that are missing at home. If none is, the changes have been applied."""
+        missing = {*self._request(messages.OFFERS, offer).result().decode().split()}
+        blocks = []
         for name, entry in entries.items():
-            for number, block in enumerate(entry.info.blocks):
-                if block in blocks:
-                    blocks.remove(block)
-                    size = entry.info.block_bytes(number)
-                    data = ByteRange(self.path / name, number * BLOCK_BYTES, size).read()
-                    responses.append(self._request(messages.UPLOADS, data))
-                    if len(responses) > MAX_OPEN_BLOCKS:
-                        responses.popleft().result()
-        for response in responses:
+            for block in list_blocks(name, entry.info):
+                if block.sha256 in missing:
+                    missing.remove(block.sha256)  # Equal blocks are sent once.
+                    blocks.append(block)
+        return blocks
+
+    def _upload(self, blocks: list[Block]) -> None:
+        upload = Upload(lambda block, data: self._request(messages.UPLOADS, data), self.path)
+        for response in upload.responses(blocks):
             response.result()
 
 

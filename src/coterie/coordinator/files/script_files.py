@@ -35,9 +35,10 @@ from coterie.runs.log.event_text import printable
 from coterie.transport.fetch import shared_folder as shared
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.endpoint import FetchError
-from coterie.transport.fetch.files import BLOCK_BYTES, BlockServer, block_hash
+from coterie.transport.fetch.files import BlockServer
 from coterie.transport.fetch.progress import check_free_space
 from coterie.transport.fetch.shared_folder import Entries, Entry, FolderStatus, Verdict
+from coterie.transport.fetch.upload import IncomingFile
 
 SILENCE_S = 15.0  # after which an agent's files count as lost
 REPORT_S, SEND_DELAY_S = 2.5, 0.5  # within which an agent normally reports, and sends a file
@@ -61,7 +62,7 @@ MISSED_NOTE = (
 class _Peer:
     heard_s: float
     status: FolderStatus = field(default_factory=FolderStatus)
-    uploads: dict[str, tuple[Entry, set[int]]] = field(default_factory=dict)  # with missing blocks
+    uploads: dict[str, IncomingFile] = field(default_factory=dict)  # by the keys of their names
     reported: set[str] = field(default_factory=set)  # as lost
     received: dict[str, str] = field(default_factory=dict)  # versions by name
     blocks: BlockServer = field(default_factory=BlockServer)  # of its last listing
@@ -339,7 +340,7 @@ class FolderHub:
             self._folder.begin_receiving()
             uploads, peer.uploads = peer.uploads, {}
             entries = [each.model_copy(update={"origin": agent}) for each in offer.entries]
-            complete = {key: entry for key, (entry, missing) in uploads.items() if not missing}
+            complete = {key: file for key, file in uploads.items() if file.is_complete}
             verdicts = [self._judge(e, peer, complete, offer) for e in entries]
             judged = [*zip(entries, verdicts, strict=True)]
             arrived = {e.name: e.version for e, v in judged if v == "done" and e.version}
@@ -357,7 +358,7 @@ class FolderHub:
         return shared.Verdicts(verdicts=verdicts).encode()
 
     def _judge(
-        self, entry: Entry, peer: _Peer, complete: dict[str, Entry], offer: Entries
+        self, entry: Entry, peer: _Peer, complete: dict[str, IncomingFile], offer: Entries
     ) -> Verdict:
         path = self._folder.incoming / (key := key_of(f"{entry.origin}/{entry.name}"))
         try:
@@ -371,8 +372,7 @@ class FolderHub:
             if verdict == "send":
                 path.parent.mkdir(parents=True, exist_ok=True)
                 check_free_space(path.parent, entry.info.num_bytes, "it", "Free some space.")
-                path.write_bytes(b"")
-                peer.uploads[key] = entry, set(range(len(entry.info.blocks)))
+                peer.uploads[key] = IncomingFile(path, entry.info)
         except (OSError, CoterieError) as error:
             self._folder.refuse(entry, getattr(error, "strerror", None) or str(error))
             return "later"
@@ -384,16 +384,11 @@ class FolderHub:
         number = int.from_bytes(body[32:40])
         block = body[40:]
         peer = self._peers.get(agent)
-        entry, missing = peer.uploads.get(key, (None, set())) if peer else (None, set())
-        is_listed = entry and entry.info.blocks[number : number + 1] == (block_hash(block),)
-        if entry and is_listed and len(block) == entry.info.block_bytes(number):
+        if peer and (file := peer.uploads.get(key)):
             try:
-                with (self._folder.incoming / key).open("r+b") as file:
-                    file.seek(number * BLOCK_BYTES)
-                    file.write(block)
+                file.add(number, block)
             except OSError as error:
                 raise FetchError(f"the run cannot store it: {error.strerror}") from None
-            missing.discard(number)
         return b""
 
     def _on_download(self, agent: str, block: bytes) -> bytes:

@@ -44,6 +44,28 @@ class Block(NamedTuple):
     sha256: str
     local_file: Path | None = None  # another file that has this block at the same position
 
+    def matches(self, data: bytes) -> bool:
+        """Return whether these bytes are the listed content of the block."""
+        return len(data) == self.num_bytes and block_hash(data) == self.sha256
+
+    def read(self, path: Path) -> bytes:
+        """Return what a file has at the block's position, without verifying it."""
+        return ByteRange(path, self.number * BLOCK_BYTES, self.num_bytes).read()
+
+    def write(self, path: Path, data: bytes) -> None:
+        """Write verified bytes into an existing file, at the block's position."""
+        with path.open("r+b") as file:
+            file.seek(self.number * BLOCK_BYTES)
+            file.write(data)
+
+
+def list_blocks(name: str, info: FileInfo) -> list[Block]:
+    """Return the blocks of a listed file in their order."""
+    return [
+        Block(name, number, info.block_bytes(number), sha256)
+        for number, sha256 in enumerate(info.blocks)
+    ]
+
 
 class Peers(Protocol):
     """The other machines that download the same files."""
@@ -106,15 +128,15 @@ class Download:
         self._partial(name).touch()
         present = set(enumerate(describe(self._partial(name)).blocks))
         return [
-            Block(name, number, info.block_bytes(number), sha256, local.get((number, sha256)))
-            for number, sha256 in enumerate(info.blocks)
-            if (number, sha256) not in present
+            block._replace(local_file=local.get((block.number, block.sha256)))
+            for block in list_blocks(name, info)
+            if (block.number, block.sha256) not in present
         ]
 
     def _read(self, blocks: Sequence[Block]) -> Iterator[tuple[Block, bytes]]:
         for block in blocks:
             if path := block.local_file:
-                yield block, ByteRange(path, block.number * BLOCK_BYTES, block.num_bytes).read()
+                yield block, block.read(path)
         remote = [block for block in blocks if not block.local_file]
         num_bytes = sum(block.num_bytes for block in remote)
         progress = TransferProgress(self.what, num_bytes) if self.shows_progress else None
@@ -132,14 +154,12 @@ class Download:
             yield response.result()
 
     def _write(self, block: Block, data: bytes) -> None:
-        if len(data) != block.num_bytes or block_hash(data) != block.sha256:
+        if not block.matches(data):
             raise FetchError(
                 f"The file {block.name} of {self.what} does not match its SHA-256. Make sure that "
                 "nothing modifies it on the run's machine, and join again."
             )
-        with self._partial(block.name).open("r+b") as file:
-            file.seek(block.number * BLOCK_BYTES)
-            file.write(data)
+        block.write(self._partial(block.name), data)
 
     def _finish(self, name: str, info: FileInfo) -> None:
         if not self._partial(name).exists():  # It was linked.

@@ -20,7 +20,6 @@ from pathlib import Path
 import zmq
 
 from coterie.errors import CoterieError
-from coterie.machine.files.byte_ranges import ByteRange
 from coterie.machine.host.identity import machine_id
 from coterie.machine.network.addresses import (
     address_towards,
@@ -36,7 +35,7 @@ from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.download import Block, partial_file, request_ahead
 from coterie.transport.fetch.endpoint import FetchError
-from coterie.transport.fetch.files import BLOCK_BYTES, FileInfo, block_hash
+from coterie.transport.fetch.files import BLOCK_BYTES, FileInfo
 from coterie.transport.fetch.messages import MODEL_BLOCKS, MODEL_HOLDERS, ChainPlace, Holder
 
 CONNECT_S = 2.0
@@ -136,7 +135,7 @@ class ModelChain:
                 due_s = time.monotonic() + allowed_s - lag_s
                 data = response.result(due_s + max_lag_s - time.monotonic())
                 lag_s = max(0.0, time.monotonic() - due_s)
-                if block_hash(data) != block.sha256:
+                if not block.matches(data):
                     raise FetchError("The block does not match its SHA-256.")
             yield response.result()
 
@@ -158,7 +157,7 @@ class ModelChain:
             # The download may rename the file at any moment.
             for path in (partial_file(self._folder, block.name), self._folder / block.name):
                 with suppress(OSError):
-                    return ByteRange(path, block.number * BLOCK_BYTES, block.num_bytes).read()
+                    return block.read(path)
         raise FetchError("This machine does not have the block. Request it from the run.")
 
 
