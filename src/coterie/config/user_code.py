@@ -15,6 +15,7 @@ from typing import Any
 
 from coterie.config.job import Job
 from coterie.errors import JobError
+from coterie.machine.files.file_names import stays_in_folder
 
 MAX_SHIPPED_BYTES = 4 << 20  # of all files together
 MAX_NAMED_FILES = 5  # in an error message
@@ -188,13 +189,7 @@ def _checked_path(name: str) -> PurePosixPath:
     """Return the relative path of a Python file, or raise JobError for any other name."""
     path = PurePosixPath(name)
     has_drive = any(PureWindowsPath(part).drive for part in path.parts)
-    if (
-        path.is_absolute()
-        or has_drive
-        or ".." in path.parts
-        or path.suffix != ".py"
-        or "\\" in name
-    ):
+    if not stays_in_folder(str(path)) or has_drive or "\\" in name or path.suffix != ".py":
         raise JobError(
             f"The run names the file {name!r:.80}, which is not a Python file inside its folder. "
             "Do not join this run."

@@ -13,6 +13,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
+from coterie.machine.files.file_names import stays_in_folder
 from coterie.machine.files.records import read_record, records_folder, write_record
 from coterie.runs.folder.written_files import key_of
 from coterie.transport.fetch.files import FileInfo, block_hash, describe
@@ -33,9 +34,8 @@ MIN_REMEMBERED_BYTES = 256 << 20
 
 
 def is_valid_name(name: str) -> bool:
-    """Return whether a name means a path inside a workspace on this system."""
-    odd = r"[\0\\:\ud800-\udfff]|[. ](/|$)" if os.name == "nt" else r"[\0\ud800-\udfff]"
-    return not re.search(odd, name) and {"", ".", ".."}.isdisjoint(name.split("/"))
+    """Return whether a name is valid Unicode, and stays inside a workspace on this system."""
+    return stays_in_folder(name) and not re.search(r"[\ud800-\udfff]", name)
 
 
 def _check_name(name: str) -> str:

@@ -9,12 +9,13 @@ import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from io import BufferedReader
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import Any, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from coterie.errors import CheckpointError
+from coterie.machine.files.file_names import stays_in_folder
 from coterie.runs.checkpoints.file_data import FileData, blocks_of
 
 JSON: TypeAlias = "bool | int | float | str | Sequence[JSON] | Mapping[str, JSON] | None"
@@ -158,10 +159,8 @@ def _open(path: Path, num_bytes: int | None = None) -> Iterator[BufferedReader]:
 
 def _check_name(name: str) -> None:
     """Refuse a name outside the checkpoint's folder, because agents choose these names."""
-    path = PurePosixPath(name)
-    inside = path.parts and not path.is_absolute() and ".." not in path.parts
-    plain = name == str(path) and name.isprintable() and "\\" not in name
-    if not (inside and plain and name != META_FILE):
+    is_plain = name.isprintable() and "\\" not in name
+    if not (stays_in_folder(name) and is_plain and name != META_FILE):
         raise CheckpointError(
             f"{name!r} is not a valid name for a file inside the checkpoint. Use a relative name "
             "such as state/laptop.safetensors."

@@ -6,10 +6,11 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
+from coterie.machine.files.file_names import stays_in_folder
+
 
 def _check_file_path(path: str) -> str:
-    is_below = not {"", ".", ".."}.intersection(path.split("/"))
-    if is_below and path.isprintable() and "\\" not in path:
+    if stays_in_folder(path) and path.isprintable() and "\\" not in path:
         return path
     raise ValueError("the path must name a file below a folder")
 

@@ -12,13 +12,14 @@ import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from pathlib import Path, PurePath
+from pathlib import Path
 from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, NonNegativeInt, model_validator
 
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.machine.files.byte_ranges import ByteRange, read_ranges, split_ranges
+from coterie.machine.files.file_names import stays_in_folder
 from coterie.transport.fetch.endpoint import FetchError
 
 BLOCK_BYTES = 1 << 20
@@ -43,9 +44,7 @@ class FileInfo(BaseModel, frozen=True):
 
 def check_name(name: str) -> str:
     """Return the name of a file inside a folder, or raise ValueError for any other."""
-    path = PurePath(name)
-    is_stream = os.name == "nt" and ":" in name
-    if name[:1] in ("", ".") or path.anchor or ".." in path.parts or "\0" in name or is_stream:
+    if name.startswith(".") or not stays_in_folder(name):
         raise ValueError(f"{name!r:.80} is not the name of a file inside a folder")
     return name
 

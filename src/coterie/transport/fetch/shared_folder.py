@@ -16,6 +16,7 @@ from pydantic import Field
 
 from coterie.errors import format_size
 from coterie.machine.files.atomic_file import atomic_write
+from coterie.machine.files.file_names import stays_in_folder
 from coterie.runs.folder.written_files import (
     SET_ASIDE,
     Record,
@@ -309,9 +310,9 @@ class SharedFolder:
         self.report(entry.name, f"{text}{self._machine}: {reason.rstrip('.')}.")
 
     def _is_valid(self, name: str) -> bool:
-        parts = name.split("/")
-        is_odd = re.search(r"[\0\\]" if os.name != "nt" else r"[\0\\:]|[. ](/|$)|~\d", name)
-        if is_odd or not {"", ".", ".."}.isdisjoint(parts) or is_hidden(name):
+        if not stays_in_folder(name) or "\\" in name or is_hidden(name):
+            return False
+        if os.name == "nt" and re.search(r"~\d", name):  # It may be another file's short name.
             return False
         return self.files.is_watched(name)
 
