@@ -199,6 +199,9 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
                 self._await_any_agent()
             self._waits.report(now_s)
 
+    def summary(self) -> events.Summary:
+        return self.run.summary()
+
     def _check_progress(self) -> None:
         """Watch each agent by itself, because the others train on while one is stuck."""
         run = self.run
@@ -276,9 +279,10 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
                 outbox.send(SERVER, messages.Welcome(job=settings))
             return
         state = "returned" if run.membership.suspects.pop(hello.name, None) else "joined"
-        run.add_agent(hello)
-        outbox.log(events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid))
-        outbox.send(hello.name, run.make_welcome(hello.name))
+        agent = run.admit(hello, state)
+        if hello.name in run.joined_at_s:  # It may have reconnected any number of times.
+            agent.num_connections = 0
+        run.joined_at_s[hello.name] = run.now_s
 
     def _handle_capabilities(self, name: str, capabilities: TaskCapabilities) -> None:
         run = self.run

@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 
 from coterie.config.job import Job
 from coterie.config.task_specs import BUDGETS, SeparateSpec
-from coterie.coordinator.state.agents import AgentRecord, FailureDetector
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.planner.placement.learners import (
@@ -45,6 +44,8 @@ T = TypeVar("T")
 
 class SeparateRun(BaseRun):
     """The agents, the learners on them, and the groups that exchange knowledge updates."""
+
+    has_transfer_graph = True
 
     def __init__(self, job: Job, num_agents: int) -> None:
         assert isinstance(job.task, SeparateSpec)
@@ -133,10 +134,6 @@ class SeparateRun(BaseRun):
             "epochs": min((t.num_epochs if t else 0.0 for t in reports), default=0.0),
             "minutes": self.trained.total_s(self.elapsed_s) / 60,
         }
-
-    def fraction(self) -> float:
-        """Return how much of its nearest limit the run has reached, from 0 to 1."""
-        return self.limits.fraction(self.done()) or 0.0
 
     def reached_limit(self) -> str:
         """Describe the limit of `until` that is reached, or return ""."""
@@ -238,15 +235,6 @@ class SeparateRun(BaseRun):
             self.outbox.best_weights.append((message.file, data))
 
     # -- placement --------------------------------------------------------------------------------
-
-    def add_agent(self, hello: Hello) -> None:
-        """Register an agent that has connected."""
-        agent = self.membership.members[hello.name] = AgentRecord(
-            hello, FailureDetector(self.now_s)
-        )
-        if hello.name in self.joined_at_s:  # It may have reconnected any number of times.
-            agent.num_connections = 0
-        self.joined_at_s[hello.name] = self.now_s
 
     def available_agents(self) -> list[AgentProfile]:
         """Return the agents that can train, with their speeds and failure rates."""

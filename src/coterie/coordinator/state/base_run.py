@@ -1,15 +1,17 @@
-"""The state and behaviour that runs of one model share with runs of separate tasks."""
+"""What the coordinators of one model, of separate tasks and of real ranks have in common."""
 
 from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from coterie.config.job import Job
 from coterie.config.user_code import digests
+from coterie.coordinator.state.agents import AgentRecord, FailureDetector, torch_mismatch
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.file_data import FileData
@@ -23,11 +25,15 @@ from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import SERVER, Hello, Stop, Welcome, WireMessage
 
+MAX_COMPARED_AGENTS = 8  # Later agents have been compared with these first ones too.
+
 
 class BaseRun:
     """A run's job, clock, agents and outbox, and how it ends."""
 
     membership: AgentRegistry
+    logs_samples = False  # whether the event log accounts for every sample
+    has_transfer_graph = False  # whether the run ends by saving which learner has taught which
 
     def __init__(self, job: Job, num_agents: int) -> None:
         self.job = job
@@ -94,6 +100,27 @@ class BaseRun:
         """Return whether this is a server that has been replaced."""
         return hello.name == SERVER and hello.pid in self.membership.server.fenced_pids
 
+    def admit(self, hello: Hello, state: str, num_files: int = 0) -> AgentRecord:
+        """Register an agent, compare its PyTorch with the others', log it, and send it the job.
+
+        Call this once the coordinator has decided that the agent may take part.
+
+        Args:
+            hello: The agent's introduction. It replaces the record of an agent with the same name.
+            state: The state that the event log shows, such as "joined" or "returned".
+            num_files: The number of state files that the caller sends after the job.
+        """
+        members = self.membership.members
+        others = [other.hello for other in islice(members.values(), MAX_COMPARED_AGENTS)]
+        if warning := torch_mismatch(hello, others):
+            self.outbox.warn_once(warning)
+        agent = AgentRecord(hello, FailureDetector(self.now_s))
+        members[hello.name] = agent
+        event = events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid)
+        self.outbox.log(event)
+        self.outbox.send(hello.name, self.make_welcome(hello.name, num_files))
+        return agent
+
     def make_welcome(self, name: str = "", num_files: int = 0) -> Welcome:
         """Return the message that gives a new agent the job. `num_files` state files follow it."""
         return Welcome(
@@ -144,12 +171,58 @@ class BaseRun:
             self.send_to_all(Stop(reason=reason, at_once=True, should_rejoin=self.is_model_lost))
             self.is_done = True
 
+    # -- defaults for what only some kinds of run have --------------------------------------------
+
+    @property
+    def num_committed_samples(self) -> int:
+        """The samples of all committed rounds, or 0 if the run has no rounds."""
+        return 0
+
+    @property
+    def last_logged_round(self) -> float:
+        """The last round whose samples are in the event log, or infinity if none are logged."""
+        return math.inf
+
+    @property
+    def can_relaunch(self) -> bool:
+        """Whether the run has a script that has taken no step, and so may still change its mode."""
+        return False
+
+    @property
+    def shares_batches(self) -> bool:
+        """Whether the run has a script whose batches the agents share."""
+        return False
+
+    @property
+    def main_agent(self) -> str:
+        """The agent that runs the main process of a script with shared batches, or ""."""
+        return ""
+
+    @property
+    def script_end_reason(self) -> str:
+        """Why a script with shared batches has ended its training, or "" if it has not."""
+        return ""
+
+    @property
+    def is_folder_idle(self) -> bool:
+        """Whether another machine's files may now replace those that the script has written."""
+        return True  # With shared batches, only the main process sends files.
+
+    def has_final_weights(self, name: str) -> bool:
+        """Return whether an agent holds the weights of the run's one model at its end."""
+        return False
+
+    def connect_files(
+        self, exchange: Callable[[int, Collection[str]], bool], outdated: Callable[[], list[str]]
+    ) -> None:
+        """Receive the methods of `FolderHub`, which only real ranks call between their attempts."""
+
 
 RunT = TypeVar("RunT", bound=BaseRun)
 
 
 class BaseCoordinator(ABC, Generic[RunT]):
-    """What both coordinators do about lost agents, invalid messages and requests to stop."""
+    """What all coordinators do about lost agents, invalid messages and requests to stop."""
 
     run: RunT
 
@@ -158,8 +231,15 @@ class BaseCoordinator(ABC, Generic[RunT]):
         """Continue without an agent or a server that has failed."""
 
     @abstractmethod
+    def summary(self) -> events.Summary:
+        """Return the results of the run."""
+
+    @abstractmethod
     def _advance(self) -> None:
         """Continue the run as far as its current state allows."""
+
+    def restore_agreements(self, past_events: Iterable[Mapping[str, Any]]) -> None:
+        """Adopt what the agents of a script with shared batches have agreed on before a restart."""
 
     def reject(self, name: str, reason: str, now_s: float) -> None:
         """Continue without an agent that has sent an invalid message."""
@@ -206,13 +286,18 @@ class Outbox:
         """Add an event for the run's log."""
         self.events.append((event.kind, event.fields()))
 
+    def warn_once(self, text: str) -> None:
+        """Log a warning, unless it was logged before."""
+        if text not in self._logged_warnings:
+            self._logged_warnings.add(text)
+            self.log(RunWarning(text=text))
+
     def log_problem(self, message: messages.Rejection | messages.DataWarning) -> None:
         """Log a rejected contribution, or a data warning unless it was logged before."""
         if isinstance(message, messages.Rejection):
             self.log(Offence(member=message.member, reason=message.reason))
-        elif message.text not in self._logged_warnings:
-            self._logged_warnings.add(message.text)
-            self.log(RunWarning(text=message.text))
+        else:
+            self.warn_once(message.text)
 
     def clear(self) -> None:
         """Empty the outbox after the engine has carried it out."""

@@ -43,6 +43,7 @@ class Run(BaseRun):
     """The job with its membership, planning, measurements, progress, results and outbox."""
 
     membership: GroupMembership
+    logs_samples = True
 
     def __init__(self, job: Job, num_agents: int, resume: ResumeState | None = None) -> None:
         super().__init__(_with_recorded_order(job, resume), num_agents)
@@ -100,6 +101,31 @@ class Run(BaseRun):
     def has_begun(self) -> bool:
         """Whether a first plan was made."""
         return self.planning.plan is not None
+
+    @property
+    def num_committed_samples(self) -> int:
+        return self.progress.ledger.num_samples
+
+    @property
+    def last_logged_round(self) -> float:
+        return self.progress.ledger.last_logged_round
+
+    @property
+    def can_relaunch(self) -> bool:
+        has_trained = self.has_begun and self.progress.ledger.num_steps > 0
+        return self.shares_batches and not has_trained
+
+    @property
+    def shares_batches(self) -> bool:
+        return self.job.script is not None
+
+    @property
+    def main_agent(self) -> str:
+        return self.progress.main_agent
+
+    @property
+    def script_end_reason(self) -> str:
+        return self.progress.script_end_reason
 
     @property
     def is_interrupted(self) -> bool:
@@ -299,6 +325,11 @@ class Run(BaseRun):
         self.measurements.links[pair] = link
         assumed = self.membership.survey.assumed
         (assumed.add if is_assumed else assumed.discard)(pair)
+
+    def make_welcome(self, name: str = "", num_files: int = 0) -> messages.Welcome:
+        """Return an agent's welcome. If its script has worked before, it may retry its set-up."""
+        may_retry = self.has_begun and self.membership.num_retries_left.get(name, 0) > 0
+        return super().make_welcome(name, num_files).model_copy(update={"may_retry": may_retry})
 
     def make_step_probe(self) -> messages.ProbeSteps:
         """Return a request to time steps at two batch sizes."""
