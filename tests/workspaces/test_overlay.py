@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from coterie.errors import JobError
+from coterie.machine.dependencies.installer import InstallError
 from coterie.workspaces import overlay
 from coterie.workspaces.packages import Packages
 
@@ -28,7 +29,7 @@ def provide(tmp_path):
 @pytest.fixture(params=["pip", "uv"])
 def publish(request, tmp_path, monkeypatch):
     if request.param == "pip":
-        monkeypatch.setattr(shutil, "which", lambda name: None)
+        monkeypatch.setattr(shutil, "which", lambda name, path=None: None)
     else:
         folder = os.path.dirname(pytest.importorskip("uv").find_uv_bin())
         monkeypatch.setenv("PATH", folder, prepend=os.pathsep)
@@ -59,7 +60,7 @@ def builds(monkeypatch):
     def install(self, folder, pinned):
         calls.append(pinned)
         if "numpy" in pinned:
-            raise overlay._BuildError
+            raise InstallError
         (folder / overlay.PYTHON).parent.mkdir()
         (folder / overlay.PYTHON).write_text("python")
 

@@ -7,11 +7,11 @@ machine's folder has one environment for each installation, and a link to the cu
 from __future__ import annotations
 
 import base64
-import importlib.util
 import io
 import json
 import os
 import random
+import re
 import shlex
 import shutil
 import socket
@@ -33,6 +33,10 @@ SCRIPT = "on_host.py"
 LENDER = "coterie.launch.lending.added_machine"
 FIRST_PORTS = range(20_000, 32_000, 100)  # below those of outgoing connections
 HEARTBEAT_S = 1.0
+LOGIN_TIMEOUT_S = 60.0
+INSTALLER_VARIABLES = re.compile(
+    r"(PIP|UV)_\w+|(?i:(http|https|all|no)_proxy)|SSL_CERT_(FILE|DIR)|(REQUESTS|CURL)_CA_BUNDLE"
+)
 
 
 def install(folder: str, archive: str, needs: dict[str, Any], settings: dict[str, Any]) -> object:
@@ -44,10 +48,14 @@ def install(folder: str, archive: str, needs: dict[str, Any], settings: dict[str
     try:
         venv.create(release, symlinks=True)
         site = next(release.glob("lib/*/site-packages"))
-        lines = (f"import site; site.addsitedir({each!a})\n" for each in sys.path if each)
+        base_sites = [each for each in sys.path if each]
+        lines = (f"import site; site.addsitedir({each!a})\n" for each in base_sites)
         (site / "base.pth").write_text("".join(lines))
-        _add_packages(python, home, **needs)
         zipfile.ZipFile(io.BytesIO(base64.b64decode(archive))).extractall(site)
+        sys.path.insert(0, str(site))
+        _add_packages(release, base_sites, _variables(settings), **needs)
+        # Jobs build their environments above this one, and need pip's settings too.
+        (release / "pip.conf").symlink_to(Path(sys.prefix, "pip.conf"))
         settings["port"] = settings["port"] or _free_ports(settings["num_ports"])
         (release / "settings.json").write_text(json.dumps(settings))
         machine_id = _output(python, "-P", "-m", LENDER, "prepare").split()[-1]
@@ -71,24 +79,57 @@ def install(folder: str, archive: str, needs: dict[str, Any], settings: dict[str
     return {"folder": str(home), "port": settings["port"], "machine_id": machine_id}
 
 
-def _add_packages(python: str, home: Path, required: list[str], versions: dict[str, str]) -> None:
+def _add_packages(
+    release: Path,
+    base_sites: list[str],
+    variables: dict[str, str],
+    required: list[str],
+    versions: dict[str, str],
+) -> None:
     """Add what the machine lacks, in the pool's versions if they exist for this Python."""
-    options = ["--quiet", "--cache-dir", str(home / "downloads"), *required]
-    search_path = os.pathsep.join([*os.get_exec_path(), os.path.expanduser("~/.local/bin")])
-    command = [python, "-P", "-m", "pip", "install", "--no-compile", "--no-input", "--retries=2"]
-    command += ["--disable-pip-version-check", "--no-user", "--prefer-binary"]
-    if not importlib.util.find_spec("pip"):
-        if importlib.util.find_spec("ensurepip"):
-            _output(python, "-P", "-m", "ensurepip")
-        elif uv := shutil.which("uv", path=search_path):
-            command = [uv, "pip", "install", "--python", python]
-        else:
-            sys.exit(f"{sys.executable} has no pip. Install pip or uv there.")
+    from coterie.machine.dependencies.installer import Installer, InstallError
+
+    installer = Installer(release, base_sites, variables, cache=release.with_name("downloads"))
+    limits = []
     if numpy := _version("numpy"):  # The machine's compiled packages may depend on this one.
-        options.append(f"numpy<{int(numpy.partition('.')[0]) + 1}")
+        limits.append(f"numpy<{int(numpy.partition('.')[0]) + 1}")
     pins = [f"{name}=={version}" for name, version in versions.items() if not _version(name)]
-    if subprocess.run([*command, *options, *pins], capture_output=True).returncode:
-        _output(*command, *options, advice="Check that pip can install packages there.")
+    with suppress(InstallError):
+        installer.install(required, limits + pins)
+        return
+    try:
+        installer.install(required, limits)
+    except InstallError as error:
+        sys.exit(
+            f"{error}. Check that pip or uv can install packages there, or pass an index with "
+            "`coterie pool add --env PIP_INDEX_URL=URL`."
+        )
+
+
+def _variables(settings: dict[str, Any]) -> dict[str, str]:
+    """Return the machine's variables, followed by those that the user has passed for it.
+
+    Indexes and proxies are often set in a profile, which the shell of an SSH command does not read.
+    """
+    program = f"import json, os; print('\\n{MARK}' + json.dumps(dict(os.environ)))"
+    command = shlex.join([sys.executable, "-I", "-S", "-c", program])
+    login = {}
+    # A pipe would stay open if the profile starts a daemon.
+    with tempfile.TemporaryFile() as output:
+        with suppress(OSError, subprocess.TimeoutExpired):
+            subprocess.run(
+                [os.environ.get("SHELL", "sh"), "-lic", command],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,
+                timeout=LOGIN_TIMEOUT_S,
+            )
+        output.seek(0)
+        if found := re.search(f"^{MARK}(.*)".encode(), output.read(), re.MULTILINE):
+            login = json.loads(found[1])
+    kept = {name: value for name, value in login.items() if INSTALLER_VARIABLES.fullmatch(name)}
+    return {**os.environ, **kept, **settings["variables"]}
 
 
 def _version(name: str) -> str:
@@ -97,11 +138,11 @@ def _version(name: str) -> str:
     return ""
 
 
-def _output(*command: str, advice: str = "") -> str:
+def _output(*command: str) -> str:
     result = subprocess.run(command, capture_output=True, text=True, errors="replace")
     if result.returncode:
         error = result.stderr.strip().rpartition("\n")[2].rstrip(".") or "Python has crashed"
-        sys.exit(f"{error}. {advice}")
+        sys.exit(f"{error}.")
     return result.stdout
 
 
@@ -149,7 +190,7 @@ def attach(home: Path) -> None:
                 settings = json.loads((release / "settings.json").read_bytes())
                 subprocess.Popen(
                     [release / "bin/python", "-P", "-m", LENDER, "lend"],
-                    env=os.environ | settings["variables"],
+                    env=_variables(settings),
                     stdin=subprocess.DEVNULL,
                     stdout=output,
                     stderr=output,

@@ -12,7 +12,7 @@ import sys
 import tempfile
 import time
 import venv
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +20,7 @@ from pathlib import Path
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.debug_log import log_fallback
 from coterie.errors import JobError
+from coterie.machine.dependencies.installer import PYTHON, Installer, InstallError, failure_reason
 from coterie.machine.dependencies.libraries import MODEL_LIBRARIES
 from coterie.machine.files.file_locks import lock
 from coterie.machine.processes.child_process import describe_exit, kill_group, start_process
@@ -31,13 +32,8 @@ BUILD_TIMEOUT_S = 1800.0
 RETRY_AFTER_S = 600.0  # An offline machine should not wait for the index before every job.
 POLL_S = 0.02
 READY = "ready"  # This file is written last. It holds the size, and its time is the last use.
-PYTHON = "Scripts/python.exe" if os.name == "nt" else "bin/python"
 
 _retry_at_s: dict[Path, float] = {}
-
-
-class _BuildError(Exception):
-    """An installer or the test of the imports has failed."""
 
 
 @contextmanager
@@ -81,7 +77,7 @@ def provide(
             try:
                 if missing or time.monotonic() >= _retry_at_s.get(entry, 0.0):
                     python = stack.enter_context(build.use(entry, missing, differing))
-            except (_BuildError, OSError) as error:
+            except (InstallError, OSError) as error:
                 _retry_at_s[entry] = time.monotonic() + RETRY_AFTER_S
                 if missing:
                     raise JobError(
@@ -134,7 +130,7 @@ class _Build:
             folder = Path(tempfile.mkdtemp(dir=entry))
             try:
                 self._install(folder, pinned)
-            except _BuildError as error:
+            except InstallError as error:
                 failure = error
                 shutil.rmtree(folder, ignore_errors=True)
             else:
@@ -147,7 +143,8 @@ class _Build:
         python = str(folder / PYTHON)
         site = next(folder.rglob("site-packages"))
         sites = {each.folder.parent for each in self.base.values()}
-        lines = [f"import site; site.addsitedir({p!a})" for p in sys.path if Path(p) in sites]
+        base_sites = [each for each in sys.path if Path(each) in sites]
+        lines = [f"import site; site.addsitedir({each!a})" for each in base_sites]
         lines.append(f"import sys; sys.path.append({str(Path(__file__).parents[2])!a})")
         (site / "base.pth").write_text("\n".join(lines))
 
@@ -156,27 +153,22 @@ class _Build:
         # No release is below 0, so an installer cannot add these as dependencies.
         limits |= {n: f"=={self.base[n].version}" if n in self.base else "<0" for n in self.fixed}
         wanted = [n + limits.pop(n, "") for n in self.packages.required if n not in self.fixed]
-        (folder / "limits.txt").write_text("\n".join(map("".join, limits.items())))
         for name in self.base.keys() & {"coterie"}:
             wanted += [f"{each.name}{each.specifier}" for each in dependencies(self.base[name])]
-        install = ["pip", "install", "--quiet", "--constraint", "limits.txt", *wanted]
-        if uv := shutil.which("uv"):
-            with _copied_metadata(self.base, site):
-                self._run(folder, uv, *install, "--python", python)
-        else:
-            if "pip" not in self.base:
-                self._run(folder, python, "-m", "ensurepip")
-            options = ["--retries=1", "--no-compile", "--no-input", "--disable-pip-version-check"]
-            self._run(folder, python, "-m", *install, *options)
+        constraints = [name + limit for name, limit in limits.items()]
+        Installer(folder, base_sites, os.environ, self._run).install(wanted, constraints)
+
         test = "import sys; [*map(__import__, sys.argv[1:])]"
-        self._run(folder, python, "-I", "-c", test, "coterie", *self.packages.imports)
+        # Keras imports TensorFlow unless it is told otherwise.
+        variables = os.environ | {"KERAS_BACKEND": "torch"}
+        self._run([python, "-I", "-c", test, "coterie", *self.packages.imports], variables, folder)
         for package in self.base.values():
             for script in package.scripts:
                 _forward(script.resolve(), folder / PYTHON)
 
-    def _run(self, folder: Path, *command: str) -> None:
-        # Keras imports TensorFlow unless it is told otherwise.
-        variables = {**os.environ, "PYTHONPATH": "", "KERAS_BACKEND": "torch", "UV_NO_WRAP": "1"}
+    def _run(
+        self, command: Sequence[str], variables: Mapping[str, str], folder: Path | None = None
+    ) -> None:
         with tempfile.TemporaryFile() as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
             process = start_process(command, True, (), False, cwd=folder, env=variables, **streams)
@@ -187,9 +179,8 @@ class _Build:
                     kill_group(process)
             if code := process.wait():
                 log.seek(0)
-                lines = hide_secrets(log.read().decode(errors="replace")).splitlines()
-                lines = [n for n in lines if n.strip() and "hint:" not in n and "for help" not in n]
-                raise _BuildError(lines[-1].strip(" .╰─▶")[:300] if lines else describe_exit(code))
+                output = hide_secrets(log.read().decode(errors="replace"))
+                raise InstallError(failure_reason(output) or describe_exit(code))
 
     def _wait(self, is_done: Callable[[], bool]) -> None:
         while not is_done():
@@ -198,22 +189,6 @@ class _Build:
             if time.monotonic() > self.deadline_s:
                 raise TimeoutError(f"it took more than {BUILD_TIMEOUT_S / 60:.0f} minutes")
             time.sleep(POLL_S)
-
-
-@contextmanager
-def _copied_metadata(base: dict[str, Installed], site: Path) -> Iterator[None]:
-    """Show the base's packages to uv, which ignores `.pth` files. It can delete only the copies."""
-    for name, package in base.items():
-        copy = site / f"{name.replace('-', '_')}-{package.version}.dist-info"
-        copy.mkdir()
-        texts = {"METADATA": package.read("METADATA") or package.read("PKG-INFO"), "COPY": ""}
-        texts["WHEEL"] = "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
-        texts["RECORD"] = "".join(f"{copy.name}/{file},,\n" for file in (*texts, "RECORD"))
-        for file, text in texts.items():
-            (copy / file).write_text(text, "utf-8")
-    yield
-    for mark in list(site.glob("*.dist-info/COPY")):
-        shutil.rmtree(mark.parent)
 
 
 def _forward(script: Path, python: Path) -> None:
