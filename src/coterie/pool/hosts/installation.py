@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import io
+import shutil
 import socket
 import time
 import zipfile
@@ -160,4 +161,5 @@ def remove(queue: Queue, host: Host, is_forced: bool) -> str:
     for suffix in (".pid", ".log", ".problem"):
         with suppress(OSError):
             hosts.path(host, suffix).unlink()
+    shutil.rmtree(hosts.path(host, ".ssh"), ignore_errors=True)
     return problem

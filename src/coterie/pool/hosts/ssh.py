@@ -20,6 +20,7 @@ OPTIONS = (
     *("ConnectTimeout=20", "ServerAliveInterval=5", "ServerAliveCountMax=4", "LogLevel=INFO"),
     *("ControlPath=none", "RemoteCommand=none", "ExitOnForwardFailure=no"),
     *("ForwardAgent=no", "ForwardX11=no"),  # Jobs run there, and must not use the user's keys.
+    "Tunnel=no",
     *("PasswordAuthentication=no", "KbdInteractiveAuthentication=no"),
 )
 # Conda and pyenv are usually set up only in interactive shells.

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 import subprocess
+import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 import psutil
 
+from coterie.errors import JobError
 from coterie.machine.network.addresses import (
     MAX_PORT,
     dialable_host,
@@ -19,9 +21,11 @@ from coterie.machine.on_host import CURRENT, MARK, SCRIPT
 from coterie.machine.processes.child_process import last_log_line, start_process
 from coterie.pool.hosts.records import Host, Hosts
 from coterie.pool.hosts.ssh import ssh_command
+from coterie.pool.hosts.ssh_config import options_without_forwards
 from coterie.pool.running_jobs import NUM_PORTS
 
 MIN_RETRY_S, MAX_RETRY_S = 2.0, 60.0
+OPTIONS = ("-oBatchMode=yes", "-oClearAllForwardings=no")
 HEAD_BYTES = 1 << 15
 REFUSED_PORT = re.compile(r"forwarding failed for listen port (\d+)")
 
@@ -32,6 +36,7 @@ class _Attempt:
     due_s: float = 0.0
     delay_s: float = MIN_RETRY_S
     child: subprocess.Popen[bytes] | None = None
+    starter: threading.Thread | None = None
 
 
 @dataclass
@@ -47,6 +52,8 @@ class Tunnels:
         self._attempts = {h.id: self._attempts.get(h.id) or _Attempt(h.installed_s) for h in hosts}
         for host in hosts:
             attempt = self._attempts[host.id]
+            if attempt.starter and attempt.starter.is_alive():
+                continue
             if attempt.installed_s != host.installed_s:
                 attempt = self._attempts[host.id] = _Attempt(host.installed_s, child=attempt.child)
             if attempt.child and attempt.child.poll() is not None:
@@ -57,7 +64,8 @@ class Tunnels:
             elif now_s >= attempt.due_s:
                 attempt.due_s = now_s + attempt.delay_s
                 attempt.delay_s = min(2 * attempt.delay_s, MAX_RETRY_S)
-                attempt.child = self._start(host)
+                attempt.starter = threading.Thread(target=self._try_start, args=(host, attempt))
+                attempt.starter.start()
 
     def _forwards(self, host: Host) -> list[str]:
         address, first = split_host_port(self.endpoint)
@@ -67,14 +75,22 @@ class Tunnels:
             for port in range(first, min(first + NUM_PORTS, MAX_PORT) + 1)
         ]
 
+    def _try_start(self, host: Host, attempt: _Attempt) -> None:
+        """Start a tunnel in a thread, because reading the SSH configuration may use the network."""
+        try:
+            attempt.child = self._start(host)
+        except (JobError, OSError) as error:
+            self._record(host, str(error))
+
     def _start(self, host: Host) -> subprocess.Popen[bytes]:
         release = f"{host.folder}/{CURRENT}"
         words = [f"{release}/bin/python", "-P", f"{release}/{SCRIPT}", host.folder]
-        options = ["-oBatchMode=yes", "-oClearAllForwardings=no", *self._forwards(host)]
-        command = ssh_command(host.destination, words, *options)
+        copies = self.hosts.path(host, ".ssh").absolute()
+        options = options_without_forwards(host.destination, OPTIONS, copies)
+        command = ssh_command(host.destination, words, *options, *self._forwards(host))
         with self.hosts.path(host, ".log").open("wb") as log:
-            nothing = subprocess.DEVNULL
-            child = start_process(command, True, stdin=nothing, stdout=nothing, stderr=log)
+            streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": log}
+            child = start_process(command, True, (), False, cwd=copies.parent, **streams)
         self.hosts.path(host, ".pid").write_text(str(child.pid))
         return child
 
