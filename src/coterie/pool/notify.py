@@ -7,6 +7,7 @@ killing the pool at any moment neither loses nor repeats a notification.
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -26,6 +27,8 @@ POLL_S = 1.0
 TIMEOUT_S = 60.0
 MAX_PROCESSES = 8
 MAX_REASON_CHARS = 2000
+# The replacements are ASCII, because Windows may convert similar characters back to the originals.
+CMD_REPLACEMENTS = str.maketrans('"&|<>()^!', "'+/[][] .") | {ord("%"): " percent"}
 
 
 @contextmanager
@@ -63,7 +66,7 @@ def notify(queue: Queue, end_id: int, command: str) -> str:
                 return ""
         submission = Submission.model_validate_json(end["submission"])
         name = submission.run_path.name
-        variables = os.environ | {
+        values = {
             "COTERIE_JOB_ID": str(end["job"]),
             "COTERIE_JOB_NAME": name,
             "COTERIE_JOB_STATE": end["state"],
@@ -71,6 +74,9 @@ def notify(queue: Queue, end_id: int, command: str) -> str:
             "COTERIE_JOB_FOLDER": str(submission.run_path),
             "COTERIE_JOB_SWEEP": submission.sweep,
         }
+        if sys.platform == "win32":
+            command, values = escape_for_cmd(command, values)
+        variables = os.environ | values
         with (path := Path(folder, "output")).open("wb") as log:
             shell = start_process(command, True, shell=True, env=variables, stdout=log, stderr=log)
         try:
@@ -82,6 +88,29 @@ def notify(queue: Queue, end_id: int, command: str) -> str:
             shell.wait()
             problem = f"was killed after {TIMEOUT_S:g} seconds"
         return printable(f"warning: The notification for {name} {problem}. {last_log_line(path)}")
+
+
+def escape_for_cmd(command: str, values: dict[str, str]) -> tuple[str, dict[str, str]]:
+    """Return a command and its variables, changed so that no value starts a command in cmd.exe.
+
+    cmd.exe inserts `%NAME%` before it parses a line, and parses it again in a pipe or a batch
+    file. No escape survives all of that, so the reason loses its special characters. Names and
+    paths must stay exact. They cannot contain quotes, so they are quoted where they need it.
+
+    >>> values = {"COTERIE_JOB_NAME": "R&D", "COTERIE_JOB_REASON": '"a" & b'}
+    >>> escape_for_cmd("echo %COTERIE_JOB_NAME%", values)
+    ('echo "%COTERIE_JOB_NAME%"', {'COTERIE_JOB_NAME': 'R&D', 'COTERIE_JOB_REASON': "'a' + b"})
+    """
+    reason = values["COTERIE_JOB_REASON"].translate(CMD_REPLACEMENTS)[:MAX_REASON_CHARS]
+    values = values | {"COTERIE_JOB_REASON": reason}
+
+    def quote(reference: re.Match[str]) -> str:
+        is_quoted = command.count('"', 0, reference.start()) % 2 == 1
+        if is_quoted or "&" not in values.get(reference[1].upper(), ""):
+            return reference[0]
+        return f'"{reference[0]}"'
+
+    return re.sub(r"%(COTERIE_JOB_\w+)(:[^%]*)?%", quote, command, flags=re.IGNORECASE), values
 
 
 if __name__ == "__main__":
