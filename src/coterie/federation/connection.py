@@ -21,7 +21,7 @@ from coterie.federation.messages import (
     TermsOffer,
 )
 from coterie.federation.terms import Terms
-from coterie.machine.network.addresses import doctor_advice
+from coterie.machine.network.obstacles import unreachable_advice
 from coterie.runs.log.event_text import format_duration, printable
 from coterie.transport.connection.handshake import Handshake
 from coterie.transport.control.channel import CONNECT_TIMEOUT_S
@@ -107,7 +107,7 @@ class FederationConnection:
                 self._say(f"The federation says: {printable(message.text)}")
         raise OutOfReach(
             f"The federation at {self._endpoint} has been unreachable for "
-            f"{format_duration(absent_s)}. {doctor_advice(self._endpoint)}"
+            f"{format_duration(absent_s)}. {unreachable_advice(self._endpoint)}"
         )
 
     def close(self) -> None:

@@ -26,6 +26,7 @@ import coterie
 from coterie.errors import JoinError, TrainingError
 from coterie.machine.host.identity import machine_id
 from coterie.machine.network.addresses import address_towards, doctor_advice
+from coterie.machine.network.obstacles import unreachable_advice
 from coterie.runs.folder.liveness import clear_mark, mark_alive
 from coterie.runs.log.event_text import printable
 from coterie.transport.connection.channels import CONTROL
@@ -431,7 +432,7 @@ def _await_reply(endpoint: str, key: JoinKey, name: str, timeout_s: float) -> No
     if reply is None:
         raise JoinError(
             f"No coordinator that knows this key responded at {endpoint} within {timeout_s:.0f} "
-            f"s. {doctor_advice(endpoint)}"
+            f"s. {unreachable_advice(endpoint)}"
         )
 
 

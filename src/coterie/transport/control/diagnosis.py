@@ -19,6 +19,7 @@ from coterie.machine.network.addresses import (
     route_to,
 )
 from coterie.machine.network.interfaces import own_addresses
+from coterie.machine.network.obstacles import connection_obstacle
 from coterie.runs.log.event_text import printable
 from coterie.transport.connection.handshake import Handshake
 from coterie.transport.connection.probe import ProbeResponse, probe
@@ -133,7 +134,7 @@ def explain_error(error: OSError, waited_s: float, ip: str, port: int) -> Fault:
     >>> explain_error(TimeoutError(), 8.0, "192.0.2.7", 7000).cause
     'firewall'
     """
-    allow = f"Allow incoming TCP connections to port {port} on the run's machine"
+    obstacle = connection_obstacle(ip, port) or f"Allow TCP connections to port {port}."
     if isinstance(error, ConnectionRefusedError):
         where = f"{ip}, which is this machine itself" if is_loopback(ip) else ip
         return Fault(
@@ -147,14 +148,15 @@ def explain_error(error: OSError, waited_s: float, ip: str, port: int) -> Fault:
         return Fault(
             "firewall",
             f"{ip} does not respond. A firewall probably drops the packets, or the machine is off.",
-            f"{allow}, or use an SSH tunnel. Guest Wi-Fi often blocks traffic between machines.",
+            f"{obstacle} An SSH tunnel works too. Guest Wi-Fi often blocks traffic between "
+            "machines.",
         )
     is_rejected = error.errno == errno.EHOSTUNREACH and waited_s < MAX_REJECTION_S
     if is_rejected or isinstance(error, PermissionError):
         return Fault(
             "firewall",
             f"A firewall or a router rejects connections to {ip} ({error.strerror}).",
-            f"{allow}, and check that this program may access the local network.",
+            obstacle,
         )
     return Fault(
         "route",

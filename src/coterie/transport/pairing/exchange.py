@@ -17,7 +17,8 @@ from pydantic import BaseModel, Field
 
 import coterie
 from coterie.errors import JoinError
-from coterie.machine.network.addresses import doctor_advice, split_host_port
+from coterie.machine.network.addresses import split_host_port
+from coterie.machine.network.obstacles import unreachable_advice
 from coterie.transport.control.port_forwarder import PAIRING_SIGNATURE
 from coterie.transport.pairing.assignments import Assignment, DeviceState
 from coterie.transport.pairing.assignments import Hex as Hex
@@ -63,7 +64,7 @@ class Refused(JoinError):
     def __init__(self, reason: str, endpoint: str = "", workload: str = "") -> None:
         self.workload = workload
         self.reason = reason if reason in REFUSALS else "closed"
-        text = REFUSALS[self.reason].format(endpoint=endpoint, advice=doctor_advice(endpoint))
+        text = REFUSALS[self.reason].format(endpoint=endpoint, advice=unreachable_advice(endpoint))
         super().__init__(text)
 
 

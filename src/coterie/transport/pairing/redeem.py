@@ -8,6 +8,7 @@ from contextlib import closing
 from itertools import chain, islice
 
 from coterie.errors import JoinError
+from coterie.machine.network.obstacles import discovery_obstacle
 from coterie.transport.connection.multicast import DISCOVERY_VARIABLE
 from coterie.transport.pairing.codes import Code
 from coterie.transport.pairing.discovery import Browser
@@ -63,8 +64,8 @@ def redeem(
         raise min(refusals, key=lambda each: UNCERTAIN_REASONS.index(each.reason))
     raise JoinError(
         f"No run on this network has a code with the number {code.number}. Check the code, and "
-        "that the run has not ended. If the run is on another network, or multicast is blocked, "
-        "add --at with the address that the run printed."
+        f"that the run has not ended. {discovery_obstacle()} To join without multicast, or from "
+        "another network, add --at with the address that the run printed."
     )
 
 
