@@ -33,10 +33,11 @@ def publish(request, tmp_path, monkeypatch):
     else:
         folder = os.path.dirname(pytest.importorskip("uv").find_uv_bin())
         monkeypatch.setenv("PATH", folder, prepend=os.pathsep)
-    (tmp_path / "uv.toml").write_text("no-index = true\nno-cache = true\noffline = true")
+    (tmp_path / "uv.toml").write_text("no-index = true\nno-cache = true")
     monkeypatch.setenv("UV_CONFIG_FILE", str(tmp_path / "uv.toml"))
     monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)
     monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("UV_OFFLINE", "1")
     monkeypatch.setenv(f"{request.param.upper()}_FIND_LINKS", str(tmp_path))
 
     def publish(name, release, *requires, code=""):

@@ -24,6 +24,8 @@ from coterie.machine.dependencies.installer import PYTHON, Installer, InstallErr
 from coterie.machine.dependencies.libraries import MODEL_LIBRARIES
 from coterie.machine.files.file_locks import lock
 from coterie.machine.processes.child_process import describe_exit, kill_group, start_process
+from coterie.machine.processes.python_command import module_command
+from coterie.workspaces import import_check
 from coterie.workspaces.interpreter import Installed, distributions, probe
 from coterie.workspaces.packages import MACHINES_OWN, TORCH_EXTENSIONS, Packages, dependencies
 
@@ -158,10 +160,10 @@ class _Build:
         constraints = [name + limit for name, limit in limits.items()]
         Installer(folder, base_sites, os.environ, self._run).install(wanted, constraints)
 
-        test = "import sys; [*map(__import__, sys.argv[1:])]"
         # Keras imports TensorFlow unless it is told otherwise.
-        variables = os.environ | {"KERAS_BACKEND": "torch"}
-        self._run([python, "-I", "-c", test, "coterie", *self.packages.imports], variables, folder)
+        variables = os.environ | {"KERAS_BACKEND": "torch", "PYTHONPATH": ""}
+        command = module_command(import_check.__name__, *self.packages.imports, python=python)
+        self._run(command, variables, folder)
         for package in self.base.values():
             for script in package.scripts:
                 _forward(script.resolve(), folder / PYTHON)
