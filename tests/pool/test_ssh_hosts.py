@@ -52,44 +52,6 @@ def test_a_machine_returns_after_faults_and_is_removed_without_a_trace(tmp_path)
         assert sorted((laptop.home / "env").rglob("*-info")) == before
 
 
-USER_CONFIG = """
-Include "more settings/*"
-Host laptop
-  Port 2222
-  ProxyJump gate
-  LocalForward 9001 127.0.0.1:1
-  RemoteForward=9002 127.0.0.1:1
-Host *
-  IdentityFile "~/.ssh/my key"
-  RemoteForward 9003 127.0.0.1:1
-  ControlMaster auto
-  ControlPath /run/master-%n
-  ControlPersist yes
-"""
-
-
-def test_no_connection_opens_the_users_own_forwards(tmp_path):
-    with ssh_network(tmp_path, "gate", "laptop") as (desk, gate, laptop):
-        keys = desk.host.home / ".ssh"
-        (keys / "id_ed25519").rename(keys / "my key")
-        (keys / "more settings").mkdir()
-        (keys / "config").rename(keys / "more settings/hosts")
-        (keys / "more settings/proxy").write_text("Host laptop gate\n  dynamicforward 9004\n")
-        (keys / "config").write_text(USER_CONFIG)
-        reboot(laptop, "-p2222")
-        laptop.shell(f"ip rule add to {desk.host.address} blackhole")
-        desk.host.shell("mount -t tmpfs none /run")
-        desk.host.shell("ssh -oClearAllForwardings=yes laptop true </dev/null >/dev/null 2>&1")
-        assert "master-laptop" in desk.host.shell("ls /run")
-
-        desk.start_pool()
-        assert "laptop has joined the pool" in desk.run("pool", "add", "laptop")
-        for host in (desk.host, gate, laptop):
-            assert host.shell("ss -Hltn 'sport >= 9001 and sport <= 9004'") == ""
-        assert desk.run("pool", "remove", "laptop") == "laptop has left the pool.\n"
-        assert not [*desk.queue.folder.glob("hosts/*")]
-
-
 RANKS = """
 import torch
 

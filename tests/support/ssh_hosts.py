@@ -114,7 +114,7 @@ def ssh_network(folder, *names):
         pytest.skip("This test needs the OpenSSH server.")
     with private_network(folder, "desk", *names) as (desk, *hosts):
         (keys := desk.home / ".ssh").mkdir()
-        _set_users(desk)
+        set_users(desk)
         desk.shell(f"ssh-keygen -q -t ed25519 -N '' -f {keys}/id_ed25519")
         present = _closure("torch") | {"pip"}
         offered = _closure("coterie") | {"orjson", "prometheus-client"}
@@ -124,7 +124,7 @@ def ssh_network(folder, *names):
         yield Desk(desk), *hosts
 
 
-def _set_users(host):
+def set_users(host):
     users = [f"root:*:0:0::{host.home}", f"me:*:{UID}:{UID}::{HOME}", "sshd:*:99:99::/run/sshd"]
     (host.disk / "passwd").write_text("".join(f"{each}:/bin/bash\n" for each in users))
     host.shell(f"mount --bind {host.disk}/passwd /etc/passwd")
@@ -141,7 +141,7 @@ def _set_up(host, packages, keys, wheels):
     shutil.copy(keys / "id_ed25519.pub", host.home / ".ssh/authorized_keys")
     (host.home / ".bashrc").write_text("echo Welcome; printf 'No mail'")
     (host.disk / "sshd_config").write_text(SETTINGS)
-    _set_users(host)
+    set_users(host)
     host_key = host.shell(
         "for each in /mnt /run /var/tmp; do mount -t tmpfs none $each; done",
         f"mkdir '{HOME}' /mnt/wheels /run/sshd",
