@@ -89,7 +89,7 @@ def test_a_machine_that_cannot_be_added_is_explained(tmp_path):
         assert "Permission denied" in refusal("other@laptop")
         assert "no Python 3.11" in refusal("laptop", "--python", "~/missing")
         laptop.hide("/mnt/wheels")
-        assert "pip can install" in refusal("laptop")
+        assert "can install packages" in refusal("laptop")
         assert not [*laptop.home.glob(".local/share/coterie/*")]
         laptop.shell("umount /mnt/wheels")
         reboot(laptop, "-oAllowTcpForwarding=no")
