@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
-from coterie.cli.models.serve import serve_with_replicas
+from coterie.cli.models.serve import check_route
 from coterie.cli.models.serve_options import ServeOptions
 from coterie.errors import JobError
+from coterie.launch.inference.placement import Placement
 from tests.support.refusals import refusal
 
 
@@ -16,4 +15,4 @@ from tests.support.refusals import refusal
 def test_options_that_would_reach_this_machine_only(name, value):
     options = ServeOptions(listen="127.0.0.1:0", **{name: value})
     with pytest.raises(JobError, match=refusal("serve/joining") + f".*--{name} "):
-        serve_with_replicas(SimpleNamespace(options=options, sources=["digits"], runs="runs"), None)
+        check_route(options, Placement("whole", 1), "digits")

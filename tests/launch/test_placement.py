@@ -1,10 +1,9 @@
 """`serve`, `chat` and `predict` place a model by the same rules."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from coterie.cli.models.serve_options import ServeOptions
+from coterie.launch.inference import placement
 from coterie.launch.inference.batch_settings import PredictSettings
 from coterie.launch.inference.chat import ChatSettings
 from coterie.machine.compute import devices, memory_limit
@@ -22,7 +21,7 @@ TWO_GPUS = (1000, 1000)
 LANGUAGE_MODELS = [
     (500, (), {}, "whole 1", "whole 1", "whole 1"),
     (1500, (), {}, "whole 1", "whole 1", "whole 1"),
-    (500, (), {"stages": "1"}, "whole 1", "whole 1", "split 1"),
+    (500, (), {"stages": "1"}, "whole 1", "whole 1", "whole 1"),
     (500, (), {"stages": "3"}, "split 3", "split 3", "split 3"),
     (500, (), {"stages": "auto"}, "split 1", "split 1", "split 1"),
     (500, (), {"memory": "1GB"}, "split 1", "split 1", "split 1"),
@@ -39,23 +38,27 @@ LANGUAGE_MODELS = [
     (500, (), {**OPEN, "stages": "2"}, "split 1", None, "split 1"),
     (500, (), {**OPEN, "bits": 8}, "split 1", None, "whole 1"),
     (900, (), {**OPEN, "agents": 0}, "split 0", None, "split 0"),
+    (900, (), {"engine": "ray"}, "whole 1", None, "split 0"),
     (1500, ONE_GPU, {}, "whole 1", "whole 1", "whole 1"),
     (500, TWO_GPUS, {}, "whole 1", "whole 1", "whole 1"),
     (900, TWO_GPUS, {}, "whole 1", "whole 1", "whole 1"),
-    (1500, TWO_GPUS, {}, "whole 1", "whole 1", "whole 1"),
+    (1500, TWO_GPUS, {}, "split 2", "split 2", "split 2"),
+    (1500, (1000, 2000), {}, "split 2", "split 2", "split 2"),
+    (1500, (2000, 1000), {}, "whole 1", "whole 1", "whole 1"),
+    (1500, TWO_GPUS, {"model": "nets:Net"}, "whole 1", "whole 1", "whole 1"),
     (1500, TWO_GPUS, {"stages": "1"}, "whole 1", "whole 1", "split 2"),
-    (1500, TWO_GPUS, {"stages": "auto"}, "split 1", "split 1", "split 2"),
-    (1500, TWO_GPUS, {"stages": "auto", "device": "cuda"}, "split 1", "split 1", "split 1"),
+    (1500, TWO_GPUS, {"stages": "auto"}, "split 2", "split 2", "split 2"),
+    (1500, TWO_GPUS, {"stages": "auto", "device": "cuda"}, "split 2", "split 2", "split 2"),
     (1500, TWO_GPUS, {"stages": "auto", "device": "cuda:1"}, "split 1", "split 1", "split 1"),
     (1500, TWO_GPUS, {"stages": "auto", "agents": 3}, "split 3", "split 3", "split 3"),
     (1500, TWO_GPUS * 2, {"stages": "2"}, "split 2", "split 2", "split 4"),
-    (2000, TWO_GPUS, {"bits": 8}, "split 1", "split 1", "whole 1"),
+    (2000, TWO_GPUS, {"bits": 8}, "split 2", "split 2", "whole 1"),
     (500, TWO_GPUS, OPEN, "whole 1", None, "whole 2"),
-    (900, TWO_GPUS, OPEN, "split 1", None, "split 2"),
-    (900, TWO_GPUS, {**OPEN, "stages": "3"}, "split 1", None, "split 2"),
+    (900, TWO_GPUS, OPEN, "split 2", None, "split 2"),
+    (900, TWO_GPUS, {**OPEN, "stages": "3"}, "split 2", None, "split 2"),
     (900, TWO_GPUS, {**OPEN, "replicas": 0}, "split 0", None, None),
-    (500, (100,), {**OPEN, "device": "cpu"}, "split 1", None, "split 1"),
-    (500, (100, 1000), {**OPEN, "device": "cuda:1"}, "split 1", None, "split 1"),
+    (500, (100,), {**OPEN, "device": "cpu"}, "whole 1", None, "whole 1"),
+    (500, (100, 1000), {**OPEN, "device": "cuda:1"}, "whole 1", None, "whole 1"),
 ]
 # A split of another model is refused when it is opened.
 OTHER_MODELS = [
@@ -63,7 +66,7 @@ OTHER_MODELS = [
     (1500, (), {"stages": "2"}, "traced 2", "split 2", "split 2"),
     (1500, (), OPEN, "whole 1", None, "whole 1"),
     (1500, TWO_GPUS, {}, "whole 1", "whole 1", "whole 1"),
-    (1500, TWO_GPUS, {"stages": "auto"}, "traced 1", "split 1", "split 2"),
+    (1500, TWO_GPUS, {"stages": "auto"}, "traced 2", "split 2", "split 2"),
 ]
 CASES = [
     pytest.param(
@@ -82,34 +85,19 @@ CASES = [
 
 @pytest.mark.parametrize(("is_causal", "size", "gpus", "command", "options", "expected"), CASES)
 def test_placement(monkeypatch, tmp_path, is_causal, size, gpus, command, options, expected):
-    from coterie.cli.models.serve_split import needs_agents
-    from coterie.launch.inference import on_agents
-    from coterie.launch.inference.batch_machines import BatchMachines
-
     (tmp_path / "config.json").write_text("{}")
     (tmp_path / "model.safetensors").write_bytes(bytes(size))
     found = Devices("cuda" if gpus else "cpu", tuple(Gpu("T4", each) for each in gpus))
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     for module in (devices, memory_limit):
         monkeypatch.setattr(module, "find_devices", lambda: found)
-    for module in (on_agents, memory_limit):
+    for module in (placement, memory_limit):
         monkeypatch.setattr(module, "memory_available_bytes", lambda: MAIN_BYTES)
     monkeypatch.setattr("coterie.serving.loading.pretrained.is_causal_source", lambda _: is_causal)
     weights = "coterie.serving.stages.generation_weights"
-    monkeypatch.setattr(f"{weights}.fits_one_process", lambda _, memory: size <= memory)
+    monkeypatch.setattr(f"{weights}.fits_one_process", lambda _, memory, __: size <= memory)
     monkeypatch.setattr(
         f"{weights}.fits_in_bits", lambda _, bits, memory, __: size * bits / 16 <= memory
     )
-    source, s = Source.find(tmp_path), command(**options)
-    if command is ServeOptions:
-        route = "split" if needs_agents(s, source) else "whole" if s.num_stages == 1 else "traced"
-        result = f"{route} {s.num_local}"
-    elif command is ChatSettings:
-        is_split = on_agents.chat_needs_agents(s, str(tmp_path), tmp_path)
-        result = f"{'split' if is_split else 'whole'} {s.num_local}"
-    elif not s.uses_agents:
-        result = "whole 1"
-    else:
-        machines = BatchMachines(source, s, SimpleNamespace(bits=s.bits, generates=True), 0, 0)
-        result = f"{'split' if machines.needs_split() else 'whole'} {machines.num_local}"
-    assert result == expected
+    placed = command(**options).place(Source.find(tmp_path))
+    assert f"{placed.route} {placed.num_local}" == expected

@@ -13,12 +13,13 @@ import torch
 from safetensors.torch import load_file
 
 import coterie
-from coterie.cli.models import serve, serve_split
+from coterie.cli.models import serve
 from coterie.cli.models.serve_options import ServeOptions
 from coterie.data.pretrained.model_cache import cached_models
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
-from coterie.launch.inference import on_agents
+from coterie.launch.inference import placement
+from coterie.launch.inference.chat import ChatSettings
 from coterie.llm.models import weight_reader
 from coterie.llm.models.size import model_size
 from coterie.llm.quantization import rounded_cache
@@ -159,15 +160,15 @@ def test_several_adapters_share_a_rounded_base(base):
 @pytest.mark.filterwarnings("ignore:.*were cut off")
 def test_only_a_model_that_does_not_fit_needs_agents(base, monkeypatch):
     source, options = Source.find(base), ServeOptions(bits=4, replicas=2, device="cpu")
-    assert not serve_split.needs_agents(options, source)
+    assert options.place(source).route == "whole"
     assert "--bits=4" in serve._arguments(options, base)
-    assert serve_split.needs_agents(ServeOptions(bits=4, listen="127.0.0.1:0"), source)
-    monkeypatch.setattr("coterie.launch.inference.chat.open_on_agents", None)
+    assert ServeOptions(bits=4, listen="127.0.0.1:0").place(source).route == "split"
+    monkeypatch.setattr("coterie.launch.inference.chat.SplitModel", None)
     coterie.generate(base, "w3", bits=8, max_tokens=1)
     assert [each.name for each in cached_models()] == ["8-bit/base"]
-    monkeypatch.setattr(on_agents, "memory_available_bytes", lambda: 10**8)
-    assert serve_split.needs_agents(options, source)
-    assert on_agents.chat_needs_agents(options, str(base), base)
+    monkeypatch.setattr(placement, "memory_available_bytes", lambda: 10**8)
+    assert options.place(source).route == "split"
+    assert ChatSettings(bits=4, device="cpu").place(source).route == "split"
 
 
 def test_what_cannot_be_rounded_is_refused(base):

@@ -230,7 +230,7 @@ def _score_file(run: str, paths: list[Path], options: EvaluateOptions, runs: Pat
     if len({run, *others}) <= len(others):
         raise JobError("A model is named twice. Remove one of the names.")
     source = Source.find(f"{run}/{options.task}" if options.task else run, runs)
-    announce_device(options.device)
+    announce_device(options.device, options.place(source, generates=False).num_local)
     if needs_one_machine(source, paths, options, runs):
         options.reject(
             ("agents", "invite", "listen", "engine"), "to one model's labels or plain loss"

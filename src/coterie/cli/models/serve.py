@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import logging
-import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    contextmanager,
+    nullcontext,
+)
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -16,22 +20,18 @@ import typer
 
 from coterie.cli.deployment.containers import wait_until
 from coterie.cli.models.model_options import ModelOptions, Source, Sources
-from coterie.cli.models.serve_options import (
-    OWN_REPLICAS,
-    ServeOptions,
-    ServeSession,
-)
-from coterie.cli.models.serve_split import needs_agents, serve_on_agents
+from coterie.cli.models.serve_options import ServeOptions, ServeSession
+from coterie.cli.models.serve_split import serve_on_agents
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.launch.display.screens import open_dashboard
-from coterie.launch.inference.on_agents import OWN_AGENTS
+from coterie.launch.inference.on_agents import OWN_AGENTS, OWN_REPLICAS
+from coterie.launch.inference.placement import Placement
 from coterie.launch.inference.settings import DRAFT_NEEDS_LANGUAGE_MODEL
+from coterie.machine.compute.devices import announce_device, find_devices
 from coterie.machine.host.keep_awake import has_requests, keep_awake
-from coterie.machine.network.addresses import LOOPBACK_HOSTS, host_of
-from coterie.machine.network.interfaces import reachable_endpoint
 from coterie.machine.processes.python_command import (
     allow_imports_from_working_folder,
     module_command,
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from coterie.serving.models.model import ServedModel
     from coterie.serving.replicas.invitation import Invitation
     from coterie.serving.replicas.pool import ReplicaPool
-    from coterie.transport.control.keys import JoinKey
 
 PACKAGES = ("httptools", "orjson", "prometheus_client", "uvicorn")
 
@@ -86,7 +85,6 @@ def serve(
         if options.invite and not options.listen:  # The HTTP API keeps its own --host.
             options = replace(options, listen="*:0")
         check_serve_options(options, len(source))
-        from coterie.machine.compute.devices import announce_device
         from coterie.serving.http.access import Access
         from coterie.serving.http.endpoint import Endpoint
         from coterie.serving.http.server import serving_health_checks
@@ -102,7 +100,6 @@ def serve(
             for each in source if options.wait else ():
                 wait_until(partial(_has_weights, each, options.step, runs), f"weights in {each}")
             found = sources.find_sources(source, runs)
-            announce_device(options.device, options.num_local)
             names = [options.name or each.name for each in found]
             with (
                 open_dashboard(options.dashboard, write_output) as show_run,
@@ -115,9 +112,7 @@ def serve(
                 session = ServeSession(
                     source, names, runs, options, access, endpoint, log, write_output
                 )
-                (_serve_inviting if options.invite else _serve)(
-                    session, _with_code(found[0], options)
-                )
+                _serve(session, _with_code(found[0], options))
 
 
 def _with_code(source: sources.Source, options: ServeOptions) -> sources.Source:
@@ -157,43 +152,60 @@ def _has_weights(source: str, step: str, runs: Path) -> bool:
     return bool(found.newest_version(step))
 
 
-def _serve_inviting(session: ServeSession, source: sources.Source) -> None:
-    from coterie.launch.jobs.open_job import can_ship
-    from coterie.transport.pairing.server import PairingServer
-
-    if source.job and can_ship(source.job.model_copy(update={"root": source.root})):
-        session = replace(session, options=replace(session.options, ship=True))
-    with closing(PairingServer()) as server:
-        _serve(replace(session, pairing_server=server), source)
-
-
 @keep_awake(has_requests)
 def _serve(session: ServeSession, source: sources.Source) -> None:
+    options = session.options
+    placement = options.place(source, len(session.sources))
+    check_route(options, placement, source.name)
+    announce_device(options.device, placement.num_local)
+    with _inviting(session, source) as invitation:
+        if options.engine == "ray":
+            from coterie.cli.models.serve_ray import serve_on_ray
+
+            serve_on_ray(session, source)
+        elif placement.route == "split":
+            serve_on_agents(session, source, placement.num_local, invitation)
+        elif placement.route == "traced":
+            serve_in_stages(session, source, placement.num_local, invitation)
+        elif placement.num_local > 1 or invitation or _needs_own_process(options.device):
+            serve_with_replicas(session, source, invitation)
+        else:
+            _serve_alone(session)
+
+
+def check_route(options: ServeOptions, placement: Placement, name: str) -> None:
+    """Raise JobError for options that the model's route cannot apply."""
     from coterie.serving.models.model import NO_CONTEXT
 
-    options = session.options
-    if options.engine == "ray":
-        from coterie.cli.models.serve_ray import serve_on_ray
+    if placement.route == "traced" and options.draft:
+        raise JobError(DRAFT_NEEDS_LANGUAGE_MODEL.format(name))
+    if placement.route == "traced" and options.context:
+        raise JobError(NO_CONTEXT.format(name))
+    if placement.route == "whole" and options.listen and options.use:
+        raise JobError(unsupported("serve/joining", f"--use {options.use[0]}"))
+    if options.listen and options.model:
+        raise JobError(unsupported("serve/joining", f"--model {options.model}"))
 
-        serve_on_ray(session, source)
-    elif len(session.sources) == 1 and needs_agents(options, source):
-        serve_on_agents(session, source, invite(session, source, "stages"))
-    elif options.num_stages != 1:
-        if options.draft:
-            raise JobError(DRAFT_NEEDS_LANGUAGE_MODEL.format(source.name))
-        if options.context:
-            raise JobError(NO_CONTEXT.format(source.name))
-        serve_in_stages(session, source)
-    elif options.replicas > 1 or options.listen or _needs_own_process(options.device):
-        serve_with_replicas(session, source)
-    else:
-        _serve_alone(session)
+
+def _inviting(
+    session: ServeSession, source: sources.Source
+) -> AbstractContextManager[Invitation | None]:
+    """Let other machines join, if the user has asked for that."""
+    options = session.options
+    if not options.listen:
+        return nullcontext()
+    from coterie.launch.inference.inviting import InvitationSettings, open_invitation
+    from coterie.launch.jobs.open_job import can_ship
+
+    ships_code = options.ship
+    if options.invite and source.job:
+        ships_code |= can_ship(source.job.model_copy(update={"root": source.root}))
+    settings = InvitationSettings(options.listen, options.invite, ships_code, options.keys)
+    return open_invitation(source, options.step, settings, session.write_output)
 
 
 def _needs_own_process(device: str) -> bool:
     """Return whether the model runs on a device that only a new process can use after a failure."""
-    from coterie.machine.compute.devices import find_devices
-
     return (device.partition(":")[0] or find_devices().kind) in ("cuda", "xpu")
 
 
@@ -260,18 +272,17 @@ def _application(
         yield app
 
 
-def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
+def serve_with_replicas(
+    session: ServeSession, source: sources.Source, invitation: Invitation | None
+) -> None:
     """Serve requests with several replica processes until this process is stopped."""
     from coterie.serving.models.model import joined
     from coterie.serving.replicas.keeper import open_replicas
     from coterie.stages.open_pool import PoolSettings
 
     options = session.options
-    if options.listen and options.use:
-        raise JobError(unsupported("serve/joining", f"--use {options.use[0]}"))
     command = module_command("coterie.cli", "replica", *session.sources)
     command += _arguments(options, session.runs)
-    invitation = invite(session, source, "replicas")
     name = joined(session.names)
     joined_limits = replace(options.limits, num_replicas=1)
     pool = PoolSettings(
@@ -332,51 +343,9 @@ def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
     yield f"--runs={runs}"
 
 
-def invite(session: ServeSession, source: sources.Source, role: str) -> Invitation | None:
-    """Return the invitation that lets other machines join, or None without `--listen`."""
-    from coterie.serving.replicas.invitation import Invitation
-    from coterie.transport.control.key_files import read_key_files
-
-    options = session.options
-    if not options.listen:
-        return None
-    if options.model:
-        raise JobError(unsupported("serve/joining", f"--model {options.model}"))
-
-    def show(endpoint: str, key: JoinKey) -> None:
-        is_loopback = host_of(endpoint) in LOOPBACK_HOSTS
-        who = "Only processes on this machine" if is_loopback else "Other machines"
-        address = shlex.quote(reachable_endpoint(endpoint))
-        code_option = " --accept-code" if options.ship else ""
-        # Keep a long-lived key out of collected logs.
-        shown_key = str(options.keys / "join.key") if options.keys else key.text()
-        lines = [
-            f"{who} can join as {role} at any time with:",
-            f"  coterie join {address} --key {shlex.quote(shown_key)}{code_option}",
-            "Keep the key secret. Anyone who has it can join.",
-        ]
-        _show_how_to_join(session, reachable_endpoint(endpoint), key, lines)
-
-    tell = partial(session.write_output, None)
-    invitation = Invitation(options.listen, source, options.step, options.ship, show, tell=tell)
-    return replace(invitation, keys=read_key_files(options.keys)[0]) if options.keys else invitation
-
-
-def _show_how_to_join(
-    session: ServeSession, endpoint: str, key: JoinKey, key_instructions: list[str]
+def serve_in_stages(
+    session: ServeSession, source: sources.Source, num_local: int, invitation: Invitation | None
 ) -> None:
-    if session.pairing_server is None:
-        session.write_output(None, key_instructions)
-        return
-    from coterie.launch.display.invite_codes import CodePrinter
-    from coterie.transport.pairing.inviter import Inviter
-
-    ships_code = session.options.ship
-    printer = CodePrinter(session.write_output, endpoint, ships_code, lambda: key_instructions)
-    session.pairing_server.start(Inviter(key, printer.tell), endpoint, printer.show)
-
-
-def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
     """Serve requests with one process per pipeline stage until this process is stopped."""
     from coterie.serving.replacing import NewerModels
     from coterie.serving.stages.outline import MappedWeights, Outline
@@ -384,14 +353,13 @@ def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
     from coterie.stages.open_pool import PoolSettings
 
     options = session.options
-    invitation = invite(session, source, "stages")
     named = replace(source, name=options.name or source.name)
     outline = Outline.open(named, options.model, options.use_keys)
     outline.check_stages(options.num_stages or 1)
     settings = StageSettings(outline, options.num_stages, bool(invitation), options.limits)
     command = module_command("coterie.cli", "stage", session.source)
     command += [f"--runs={session.runs}", f"--model={options.model}"]
-    names = [f"{OWN_AGENTS}{index}" for index in range(options.num_local)]
+    names = [f"{OWN_AGENTS}{index}" for index in range(num_local)]
     offer = {"model": named.name, "task": source.task}
     pool = PoolSettings(names, device=options.device, command=command, offer=offer)
     pool = invitation.extend(pool) if invitation else pool

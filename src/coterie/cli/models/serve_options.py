@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
@@ -19,7 +18,8 @@ from coterie.cli.output import Memory, WriteOutput
 from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.launch.display.output import warn_if_newer_run
-from coterie.launch.inference.on_agents import OWN_AGENTS
+from coterie.launch.inference.on_agents import print_change, print_plan
+from coterie.launch.inference.placement import Placement, PlacementRules, choose_placement
 from coterie.launch.inference.settings import PlacementSettings
 from coterie.runs.log import events
 from coterie.runs.log.event_text import describe_version
@@ -32,11 +32,9 @@ if TYPE_CHECKING:
     from coterie.serving.http.app import Limits
     from coterie.serving.http.endpoint import Endpoint
     from coterie.serving.loading.open import OpenedModel
+    from coterie.serving.loading.source import Source
     from coterie.serving.models.model import Context
     from coterie.serving.serving_log import ServingLog
-    from coterie.transport.pairing.server import PairingServer
-
-OWN_REPLICAS = "replica-"
 
 
 @dataclass(frozen=True)
@@ -208,7 +206,8 @@ class ServeOptions(SplitOptions):
             raise JobError("With --replicas 0, other machines must join. Add --listen or --invite.")
         if self.draft and not (self.replicas or self.has_agents or self.bits or self.stages):
             raise JobError("Replicas that join use no draft model. Remove --draft or --replicas 0.")
-        if self.code_root and self.num_local:
+        num_local = self.replicas if self.agents is None else self.agents
+        if self.code_root and num_local:
             raise JobError("Local replicas cannot use --code-root. Add --replicas 0.")
         super().check()
         if (self.has_agents or self.bits or self.num_stages != 1) and self.engine == "ray":
@@ -237,11 +236,17 @@ class ServeOptions(SplitOptions):
         if self.name or self.model:
             raise JobError(unsupported("serve-several/options"))
 
-    @property
-    def num_local(self) -> int:
-        if self.agents is not None:
-            return self.agents
-        return self.replicas * (1 if self.listen else super().num_local)
+    def place(self, source: Source, num_sources: int = 1) -> Placement:
+        """Choose where the model runs."""
+        rules = PlacementRules(
+            num_replicas=self.replicas,
+            is_open=bool(self.listen),
+            keeps_headroom=bool(self.listen or self.bits),
+            replicas_support_bits=not self.listen,
+            traces_other_models=True,
+            can_split=num_sources == 1 and self.engine != "ray",
+        )
+        return choose_placement(source, self, rules)
 
     @property
     def limits(self) -> Limits:
@@ -288,7 +293,6 @@ class ServeSession:
     endpoint: Endpoint
     log: ServingLog
     write_output: WriteOutput
-    pairing_server: PairingServer | None = None  # with --invite
     _plan_numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     @property
@@ -356,11 +360,9 @@ class ServeSession:
                 reasons=list(plan.reasons),
             )
         )
-        print(*plan.reasons, sep="\n", file=sys.stderr, flush=True)
+        print_plan(plan)
 
     def tell(self, name: str, state: str, reason: str) -> None:
         """Log and print that a replica has joined or left."""
         self.log.write(events.Agent(member=name, state=state, reason=reason))
-        # The start of local processes is not printed.
-        if reason or not name.startswith((OWN_REPLICAS, OWN_AGENTS)):
-            print(f"{name} {state}{reason and f': {reason}'}", file=sys.stderr, flush=True)
+        print_change(name, state, reason)

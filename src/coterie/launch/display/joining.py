@@ -1,4 +1,4 @@
-"""Tells the user how other machines can join a run."""
+"""Tells the user how other machines can join a run, a server or a batch job."""
 
 from __future__ import annotations
 
@@ -46,27 +46,46 @@ def showing_how_to_join(
     job: Job, invites: bool, on_screen: EventCallback, write_output: WriteOutput
 ) -> AbstractContextManager[EventCallback]:
     """Add invitation codes, or else the address and key, to the events on the screen."""
-    key_instructions = _guest_instructions if job.federation else _join_instructions
+    instructions = _guest_instructions if job.federation else _join_instructions
     if invites:
         from coterie.launch.display.invite_codes import inviting
 
-        return inviting(job, on_screen, write_output, key_instructions)
+        return inviting(job, on_screen, write_output, instructions)
 
     def show(event: dict[str, Any]) -> None:
         if event["kind"] == "run" and (job.agents.remote or job.federation):
             from coterie.coordinator.files.offer import offer_lines
 
-            write_output(None, offer_lines(event.get("offers", ())) + key_instructions(event, job))
+            write_output(None, offer_lines(event.get("offers", ())) + instructions(event, job))
         on_screen(event)
 
     return nullcontext(show)
 
 
-def _who_can_join(event: Event, role: str, everyone: str) -> str:
-    is_loopback = host_of(event["endpoint"]) in LOOPBACK_HOSTS
-    return (
-        f"Only {role} on this machine (set `listen` to admit others)" if is_loopback else everyone
-    )
+def key_instructions(endpoint: str, key: str, ships_code: bool, listen_option: str) -> list[str]:
+    """Return the lines that say how to join a run, a server or a batch job with its key.
+
+    Args:
+        endpoint: The address on which it listens.
+        key: The key's text, or the path of its file.
+        ships_code: Whether it sends code, which the joining machine must accept.
+        listen_option: The name of the option that changes the address.
+    """
+    words = ["coterie", "join", reachable_endpoint(endpoint), "--key", key]
+    if ships_code:
+        words.append("--accept-code")
+    who = _who_can_join(endpoint, "agents", "Other machines", listen_option)
+    return [
+        f"{who} can join at any time with:",
+        f"  {shlex.join(words)}",
+        "Keep the key secret. Anyone who has it can join.",
+    ]
+
+
+def _who_can_join(endpoint: str, role: str, everyone: str, listen_option: str) -> str:
+    if host_of(endpoint) in LOOPBACK_HOSTS:
+        return f"Only {role} on this machine (set `{listen_option}` to admit others)"
+    return everyone
 
 
 def _join_instructions(event: Event, job: Job) -> list[str]:
@@ -76,21 +95,16 @@ def _join_instructions(event: Event, job: Job) -> list[str]:
     folder = Path(event["folder"])
     minutes = job.agents.key_minutes
     key_file = folder / (RUN_KEY_FILE if minutes is None else GUEST_KEY_FILE)
-    code_option = " --accept-code" if job.agents.ship else ""
     try:
-        key_text = shlex.quote(JoinKey.read(key_file).text())
+        key = JoinKey.read(key_file).text()
     except CoterieError:  # the run has ended already
-        key_text = key_file.name
+        key = key_file.name
     if job.given_keys and minutes is None:  # Keep long-lived keys out of collected logs.
-        key_text = shlex.quote(str(job.given_keys / RUN_KEY_FILE))
-    address = shlex.quote(reachable_endpoint(event["endpoint"]))
-    who_can_join = _who_can_join(event, "agents", "Other machines")
-    time_limit = "" if minutes is None else f" It is valid for {minutes:g} min."
-    return [
-        f"{who_can_join} can join at any time with:",
-        f"  coterie join {address} --key {key_text}{code_option}",
-        f"Keep the key secret. Anyone who has it can join.{time_limit}",
-    ]
+        key = str(job.given_keys / RUN_KEY_FILE)
+    lines = key_instructions(event["endpoint"], key, job.agents.ship, "listen")
+    if minutes is not None:
+        lines[-1] += f" It is valid for {minutes:g} min."
+    return lines
 
 
 def _guest_instructions(event: Event, job: Job) -> list[str]:
@@ -104,9 +118,10 @@ def _guest_instructions(event: Event, job: Job) -> list[str]:
     files = read_sources(Terms.of(job).job_at(job.root))
     data = "chats.jsonl" if job.task and job.task.kind == "language_model" else "my_data.yaml"
     key = shlex.quote(str(folder / guest_key_file(job.federation.names[0])))
+    who = _who_can_join(event["endpoint"], "guests", "Guests", "listen")
     return [
         f"Give each guest its own secret key, {folder / guest_key_file('NAME')}"
         + (f", and {', '.join(files)}." if files else "."),
-        f"{_who_can_join(event, 'guests', 'Guests')} can join at any time, for example with:",
+        f"{who} can join at any time, for example with:",
         f"  coterie join {address} --key {key} --data {data}",
     ]

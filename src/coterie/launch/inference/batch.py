@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from coterie.config.run_names import run_name_like
 from coterie.data.progress import progress
 from coterie.errors import JobError
 from coterie.launch.inference.batch_settings import BatchSettings
+from coterie.launch.inference.placement import Placement
 from coterie.machine.network.event_loop import background_loop
 from coterie.runs.folder.find_run import reserve_folder
 from coterie.runs.folder.run_lock import exclusive_use
@@ -91,9 +93,17 @@ class Batch:
                     tell(f"{num_rows:,} finished rows are kept in {kept}. Continue with --resume.")
                 raise
 
+    @cached_property
+    def placement(self) -> Placement:
+        return self.settings.place(self.source, self.order.generates)
+
+    @property
+    def uses_agents(self) -> bool:
+        return self.settings.uses_agents or self.placement.route == "split"
+
     def start(self, command: str, runs: Path, open_here: Callable[[], Any]) -> None:
         """Start the agents, or else open the model in this process."""
-        if not self.settings.uses_agents:
+        if not self.uses_agents:
             self._add_own(open_here())
             return
         from coterie.launch.inference.batch_machines import BatchMachines
@@ -101,11 +111,16 @@ class Batch:
         enter = self.stack.enter_context
         self._run = enter(self._recording(runs, run_name_like(f"{command}-{self.source.name}")))
         machines = BatchMachines(
-            self.source, self.settings, self.order, self._run, enter(ExitStack())
+            self.source,
+            self.settings,
+            self.order,
+            self.placement.num_local,
+            self._run,
+            enter(ExitStack()),
         )
         work = [machines.watch]
-        if machines.needs_split():
-            self._add_own(enter(machines.split_model()))
+        if self.placement.route == "split":
+            self._add_own(enter(machines.split_model(runs)))
         else:
             work.append(machines.keep_replicas)
         in_background = enter(background_loop())

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from coterie.errors import JobError
+from coterie.launch.inference.placement import Placement, PlacementRules, choose_placement
 from coterie.launch.inference.settings import ModelSettings, PlacementSettings
 
 if TYPE_CHECKING:
@@ -41,16 +42,27 @@ class BatchSettings(ModelSettings):
 
     @property
     def uses_agents(self) -> bool:
-        return self.is_open or self.agents is not None or self.asks_for_split
-
-    @property
-    def asks_for_split(self) -> bool:
-        return bool(self.placement.stages or self.placement.memory)
+        """Whether the options ask for agents. A model that needs several GPUs gets them anyway."""
+        asks_for_split = bool(self.placement.stages or self.placement.memory)
+        return self.is_open or self.agents is not None or asks_for_split
 
     @property
     def placement(self) -> PlacementSettings:
         names = ("step", "model", "device", "use", "agents", "memory", "stages", "bits")
         return PlacementSettings(**{n: value for n, value in vars(self).items() if n in names})
+
+    def place(self, source: Source, generates: bool = True) -> Placement:
+        """Choose where the model runs. It can be split only if the job generates text."""
+        rules = PlacementRules(
+            is_open=self.is_open,
+            agents_are_replicas=self.uses_agents,
+            keeps_headroom=self.uses_agents,
+            can_split=generates,
+        )
+        settings = self.placement
+        if self.engine == "ray":  # There, `--agents` counts the agents in the cluster.
+            settings = replace(settings, agents=0)
+        return choose_placement(source, settings, rules)
 
     def check(self) -> None:
         """Raise JobError for options that cannot be combined."""

@@ -9,11 +9,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from coterie.errors import JobError
-from coterie.launch.inference.on_agents import chat_needs_agents, open_on_agents
+from coterie.launch.display.output import warn_if_newer_run
+from coterie.launch.inference.on_agents import SplitModel, print_change, print_plan
+from coterie.launch.inference.placement import Placement, PlacementRules, choose_placement
 from coterie.launch.inference.settings import PlacementSettings
+from coterie.machine.compute.devices import announce_device
 
 if TYPE_CHECKING:
     from coterie.llm.generation.request import Sampling
+    from coterie.model_split import SplitPlan
+    from coterie.serving.loading.source import Source
     from coterie.serving.models.conversation import Conversation
     from coterie.serving.models.language_model import LanguageModel
 
@@ -29,6 +34,10 @@ class ChatSettings(PlacementSettings):
     temperature: float = 0.0
     max_tokens: int | None = None
     seed: int | None = None
+
+    def place(self, source: Source) -> Placement:
+        """Choose where the model runs."""
+        return choose_placement(source, self, PlacementRules(keeps_headroom=bool(self.bits)))
 
     def sampling_for(self, model: LanguageModel) -> Sampling:
         """Return the sampling parameters for one response, such as its temperature and seed."""
@@ -50,12 +59,23 @@ def open_conversation(
         raise JobError(
             f"`{min(ignored)}` applies to predictions, not to chats. Remove it from --use."
         )
+    from coterie.serving.loading.source import Source
     from coterie.serving.models.conversation import Conversation
     from coterie.serving.models.language_model import LanguageModel
 
-    if chat_needs_agents(options, source, runs):
-        with open_on_agents(source, options, runs) as model:
-            yield Conversation.start(model, options.system)
+    found = Source.find(source, runs)
+    placement = options.place(found)
+
+    def explain_unused_agents(plan: SplitPlan) -> None:
+        if len(plan.stages) < placement.num_local:
+            print_plan(plan)
+
+    if placement.route == "split":
+        warn_if_newer_run(source, runs)
+        announce_device(options.device, placement.num_local)
+        split = SplitModel(found, options, 1, options.use_keys, runs)
+        with split.running(placement.num_local, print_change, explain_unused_agents):
+            yield Conversation.start(split.model, options.system)
     else:
         opened = options.with_draft(options.open_model(source, runs), runs)
         is_simple = has_one_response and not (options.draft or options.context)

@@ -20,6 +20,7 @@ from coterie.launch.display.output import warn_if_newer_run
 from coterie.launch.inference.batch import Batch, tell
 from coterie.launch.inference.batch_settings import PredictSettings
 from coterie.launch.protect_inputs import check_outputs, recording_reads
+from coterie.machine.compute.devices import announce_device
 from coterie.machine.dependencies.torch_import import rare_collections
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.serving.batch.ids import IdColumn
@@ -72,9 +73,10 @@ def predictions(
         recording_reads() as read,
         Batch.open(source, settings, order, kept, settings.resume) as batch,
     ):
-        if settings.uses_agents:
-            warn_if_newer_run(name, runs)
         with rare_collections():
+            if batch.uses_agents:
+                warn_if_newer_run(name, runs)
+                announce_device(settings.device, batch.placement.num_local)
             batch.start("predict", runs, partial(settings.open_model, name, runs))
         results = _read(batch, paths, settings, suffix)
 

@@ -71,10 +71,11 @@ class PlacementSettings(ModelSettings):
             raise JobError("A draft model needs speculation. Remove --draft or --no-speculation.")
         if self.bits not in (None, 32, 16, 8, 4):
             raise JobError(f"--bits must be 32, 16, 8 or 4, but it is {self.bits}.")
-        if self.num_local < (self.num_stages or 1) and not getattr(self, "listen", ""):
+        num_needed = self.num_stages or 1
+        if self.agents is not None and self.agents < num_needed and not getattr(self, "listen", ""):
             raise JobError(
                 f"--agents {self.agents} is too few, because each stage needs an agent. Set it to "
-                f"{self.num_stages or 1} or more."
+                f"{num_needed} or more."
             )
 
     def with_draft(self, model: Model, runs: Path) -> Model:
@@ -99,11 +100,6 @@ class PlacementSettings(ModelSettings):
     def memory_bytes(self) -> int | None:
         """The memory limit of each local agent."""
         return None if self.memory is None else parse_size(self.memory)
-
-    @property
-    def num_local(self) -> int:
-        """The number of processes on this machine that hold stages."""
-        return (self.num_stages or 1) if self.agents is None else self.agents
 
     @property
     def num_stages(self) -> int | None:

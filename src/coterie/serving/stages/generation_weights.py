@@ -18,7 +18,6 @@ from coterie.llm.generation.cache_layout import CacheLayout
 from coterie.llm.models.size import model_size
 from coterie.llm.models.skeleton import empty_model
 from coterie.llm.models.stored_layout import check_stored
-from coterie.machine.compute.devices import visible_gpus
 from coterie.model_split import Generation, ModelSize, PlannedStage
 from coterie.planner.split.memory import PROCESS_BYTES, fits_whole
 from coterie.runs.checkpoints.safetensors_header import Header
@@ -34,7 +33,7 @@ from coterie.stages.wire import Message
 FLOAT_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)  # not quantized
 
 
-def fits_one_process(source: Source, memory_bytes: int) -> bool:
+def fits_one_process(source: Source, memory_bytes: int, is_cuda: bool) -> bool:
     """Check whether a replica can load the whole model. A model that cannot be split has to."""
     try:
         size = model_size(base_source(source), None)
@@ -44,7 +43,7 @@ def fits_one_process(source: Source, memory_bytes: int) -> bool:
         return PROCESS_BYTES + size.file_bytes <= memory_bytes
     spec = source.spec
     gpu_bits = 0
-    if isinstance(spec, LanguageModelSpec) and visible_gpus():
+    if isinstance(spec, LanguageModelSpec) and is_cuda:
         gpu_bits = (spec.compute_bits or 16) if spec.lora else 32
     bits = min(getattr(spec, "bits", None) or gpu_bits, gpu_bits) or None
     work = Generation(context_tokens=0, bits=bits, uses_integers=False)
