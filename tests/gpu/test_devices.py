@@ -36,7 +36,9 @@ def test_rocm_counts_and_only_one_child_imports_torch(gpu, desk):
 def test_hidden_and_unused_cards_do_not_limit_the_budget(gpu):
     gpu.configure(mib="1000 100 2000")
     assert (visible_gpus(), agent_memory_bytes(None, 1)) == (("0", "1", "2"), 800 * MIB)
-    assert device_notice(num_agents=1) == ["Device: Emulated GPU 1.0 GiB (cuda)"]
+    used, unused = device_notice(num_agents=1)
+    assert used == "Device: Emulated GPU 1.0 GiB (cuda)"
+    assert unused.startswith("GPUs 1 and 2 are not used, because each process uses one GPU")
     gpu.monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,0")
     gpu.configure()
     assert (visible_gpus(), agent_memory_bytes(None, 4)) == (("2", "0"), 400 * MIB)

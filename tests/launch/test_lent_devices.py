@@ -11,7 +11,7 @@ from coterie.launch.lending import lent_devices
 from coterie.launch.lending.lent_devices import LentDevice, OwnerWatch, have_been_tested
 from coterie.launch.processes.gpu_checking_client import GpuCheckingClient
 from coterie.machine.compute import gpu_health, gpu_use
-from coterie.machine.compute.devices import Devices, UnusedGpu
+from coterie.machine.compute.devices import HIDING_VARIABLES, Devices, UnusedGpu
 from coterie.machine.limits.resources import Gpu
 from coterie.transport.control.channel import ControlClient
 from coterie.transport.control.messages import Goodbye, JobRefused
@@ -30,6 +30,7 @@ MIG = {
 }
 UNIFIED = {"--query-gpu": "0, GPU-a, [N/A], [N/A]"}
 MISMATCH = {"--query-gpu": "Failed to initialize NVML: Driver/library version mismatch"}
+TWO_GPUS = (Gpu("T4", 15 << 30),) * 2
 IN_USE = "other programs use more than 25% of its memory"
 
 
@@ -77,6 +78,28 @@ def test_an_unusable_gpu_is_listed_last_with_its_reason(monkeypatch):
     first, last = lent_devices.list_devices()
     assert (first.gpu, first.idle_bytes, first.problem) == ("1", 24, "")
     assert OwnerWatch([last], list).reason(last) == "out of use, because it has no kernels"
+
+
+@pytest.mark.parametrize(
+    ("found", "lends_all", "expected"),
+    [
+        (Devices(), True, "PyTorch is built without CUDA, so it does not use the GPU T4. To use"),
+        (Devices(build="CUDA 13.0", problem="Old driver."), False, "PyTorch cannot use the GPU T4"),
+        (Devices("cuda", TWO_GPUS), False, "GPU 1 is not used, because the machine has joined wi"),
+        (Devices("xpu", TWO_GPUS), True, "GPU 1 is not used, because each command uses only the"),
+        (Devices("cuda", TWO_GPUS), True, ""),
+    ],
+)
+def test_a_machine_says_why_it_lends_fewer_gpus_than_it_has(
+    monkeypatch, found, lends_all, expected
+):
+    for name in ("COTERIE_DEVICE", *HIDING_VARIABLES):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(lent_devices, "find_devices", lambda: found)
+    monkeypatch.setattr(lent_devices.resources, "gpus", lambda: TWO_GPUS)
+    text = lent_devices.describe_unused_gpus(lends_all)
+    assert text.startswith(expected)
+    assert bool(text) == bool(expected)
 
 
 @pytest.mark.processes

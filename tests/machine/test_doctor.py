@@ -154,6 +154,17 @@ def test_only_errors_are_unhealthy() -> None:
     assert not Diagnosis(GOOD, (note, HealthFinding("error", "a", "b"))).is_healthy
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "num_usable"),
+    [("CUDA_VISIBLE_DEVICES", "0", 1), ("COTERIE_DEVICE", "cpu", 0)],
+)
+def test_the_variable_that_excludes_a_gpu_is_named(monkeypatch, name, value, num_usable) -> None:
+    monkeypatch.setenv(name, value)
+    devices = Devices("cuda", GPU_BOX.gpus[:num_usable])
+    (finding,) = diagnose(replace(GOOD, machine=GPU_BOX, devices=devices))
+    assert finding.found == f"a GPU is not used, because {name} excludes it"
+
+
 def test_the_text_contains_facts_then_findings() -> None:
     facts = replace(GOOD, machine=replace(GPU_BOX, quota_cores=0.5))
     text = "\n".join(Diagnosis(facts, (HealthFinding("note", "a spare disk", "use it"),)).lines())

@@ -193,6 +193,15 @@ def test_a_plan_is_compared_with_all_reduce(shares: dict[str, int], subject: str
     )
 
 
+@pytest.mark.parametrize(
+    "reason", ["pi is left out: it lacks the memory.", "Adding pi would not make it faster."]
+)
+def test_the_screen_says_why_an_agent_is_not_used(reason: str) -> None:
+    event = decision({"desk": 80, "laptop": 20}, reasons=["They are fast.", reason])
+    assert f"not used  {reason}" in text_of(state_of(RUN, agent("pi", "ready"), event))
+    assert printed(event)[-1].endswith(f"not used    {reason}")
+
+
 def test_a_speed_that_secure_aggregation_hides_is_left_out() -> None:
     for event in ({"kind": "outcome", "achieved_per_s": None}, {"kind": "progress", "per_s": None}):
         assert "samples/s" not in "".join(plain_lines(state_of(event), event))

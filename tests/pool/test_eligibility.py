@@ -6,7 +6,9 @@ import pytest
 
 from coterie.launch.lending.added_machine import IdleTimer
 from coterie.machine.host import upgrade
+from coterie.pool.dashboard import DashboardQueue
 from coterie.pool.decision.eligibility import Site
+from coterie.pool.overview import overview, overview_lines
 from coterie.pool.versions import record_version
 from tests.support.virtual_pool import VirtualPool
 
@@ -45,6 +47,16 @@ def test_a_failing_job_does_not_wait_for_a_broken_device(pool):
     pool.submit("job", 3)
     pool.drain()
     assert pool.entry("job").state == "failed"
+
+
+def test_the_pool_the_queue_and_the_dashboard_say_why_a_gpu_is_unused(pool, monkeypatch):
+    monkeypatch.setattr(pool.queue, "has_pool", lambda: True)
+    reason = pool.machines["cloud"].unused_gpus = "PyTorch is built without CUDA."
+    pool.run(5)
+    assert pool.told == [f"cloud: {reason}"]
+    assert f"idle: {reason}" in "\n".join(overview_lines(overview(pool.queue)))
+    notes = {row["name"]: row["note"] for row in DashboardQueue(pool.queue).describe()["devices"]}
+    assert notes == {"own": "", "cloud": reason}
 
 
 def test_no_job_starts_while_another_version_is_installed(pool, monkeypatch):

@@ -49,6 +49,7 @@ class Lender:
     run_id: str = ""
     held: str = ""
     is_broken: bool = False
+    unused_gpus: str = ""
     is_reachable: bool = True
     refuses: set[str] = field(default_factory=set)  # the names of jobs
     last_exit: AgentExit | None = None
@@ -168,6 +169,7 @@ class VirtualPool:
             return
         values = {key: getattr(machine, key) for key in ("name", "run_id", "held", "last_exit")}
         values["is_broken"] = machine.is_broken
+        values["unused_gpus"] = machine.unused_gpus
         state = DeviceState(memory_bytes=8 << 30, flops=1e10, **values)
         report = Machine(machine.name, machine.name, machine.name == "own", [state], machine.site)
         if (assignments := self.loop.assign(report)) is None:

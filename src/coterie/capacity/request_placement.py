@@ -266,6 +266,9 @@ def describe_placement(placement: RequestPlacement) -> Iterator[str]:
         subject = f"the links to {server.kind} are" if server.is_link_bound else f"{server.kind} is"
         percent = _format_percent(placement.utilization(server))
         yield f"Because: {subject} busy {percent} of the time."
+    for server in placement.servers:
+        if server not in used_servers:
+            yield f"Because: {server.kind} is unused, since it would raise the mean response time."
     for variant in placement.rejected:
         yield f"Rejected: {variant.what}: {variant.describe(_describe_time)}."
     for variant in placement.machine_variants:

@@ -33,6 +33,7 @@ from coterie.runs.log.event_text import (
     numbers_of,
     printable,
     text_of,
+    texts_of,
 )
 from coterie.runs.log.shown_metrics import shown_metrics
 
@@ -43,6 +44,8 @@ MAX_INTERVAL_S = 600.0
 DETAIL_KINDS = frozenset({"link", "measured", "outcome", "term", "window"})
 BAR_INTERVAL_S = 10.0  # between the states of a script's progress bar in plain output
 OUTPUT_DELAY_S = 0.1
+# The planners use these words in their reasons for leaving an agent out.
+UNUSED_AGENT_PHRASES = (" left out: ", " would not make it faster")
 MAX_ROWS = 12  # A table counts the rest.
 WIDE_COLUMNS = 100  # From this width on, batch sizes are also drawn as bars.
 BASELINE_TEXTS = {"solo": "timing each agent alone", "equal": "timing equal batch sizes"}
@@ -152,6 +155,19 @@ def efficiency(progress: Event) -> list[str]:
     return texts
 
 
+def explain_decision(decision: Event) -> list[tuple[str, str]]:
+    """Return the labelled rows that compare a plan with another, and say why agents are unused."""
+    rows = []
+    if alternative := describe_alternative(decision):
+        rows.append(("why", alternative))
+        if len(numbers_of(mapping_of(decision, "chosen"), "shares")) == 1:
+            return rows  # The alternative already is a plan with the other agents.
+    for reason in texts_of(decision, "reasons"):
+        if any(phrase in reason for phrase in UNUSED_AGENT_PHRASES):
+            rows.append(("not used", reason))
+    return rows
+
+
 def plain_lines(state: ScreenState, event: Event) -> list[str]:
     """Format an event as lines of time, label and text. `state` must already include the event.
 
@@ -162,8 +178,8 @@ def plain_lines(state: ScreenState, event: Event) -> list[str]:
     kind = text_of(event, "kind")
     line = describe_event(event)
     rows = [(line.label, line.text)] if line else []
-    if kind == "decision" and (alternative := describe_alternative(event)):
-        rows.append(("why", alternative))
+    if kind == "decision":
+        rows += explain_decision(event)
     elif kind == "progress":
         rows = [(kind, ", ".join([*position(state), *loss_and_metrics(state), *speed(state)]))]
     elif kind == "serving":
@@ -217,7 +233,7 @@ def progress_table(state: ScreenState, width: int) -> Table:
             ("metrics", ", ".join(loss_and_metrics(state))),
             ("speed", ", ".join([*speed(state), *efficiency(progress)])),
             ("plan", describe_decision(decision) if decision else ""),
-            ("why", describe_alternative(decision)),
+            *explain_decision(decision),
         ]
     )
 

@@ -23,6 +23,7 @@ from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, forget_parsed, updat
 from coterie.pool.running_jobs import RunningJobs
 from coterie.pool.sweeps.search import Sweeps
 from coterie.pool.versions import environment_problem
+from coterie.runs.log.event_text import printable
 from coterie.transport.pairing.assignments import Assignment, DeviceState
 from coterie.workspaces.inside import EXIT_CANNOT_RUN
 
@@ -46,6 +47,7 @@ class Report:
     target: int | None = None
     target_since_s: float = 0.0
     handled_exit: str = ""
+    told_unused_gpus: str = ""
 
 
 class PoolLoop:
@@ -106,6 +108,7 @@ class PoolLoop:
         with self._lock:
             self._now_s = now_s
             self._announce_ends(entries)
+            self._announce_unused_gpus()
             self._entries = {entry.id: entry for entry in entries}
             running = [entry for entry in entries if entry.state == "running"]
             self._starts = {entry.id: self._jobs.start_of(entry) for entry in running}
@@ -390,6 +393,14 @@ class PoolLoop:
             self._exits.pop(job, None)
             self._refused_s = {key: at_s for key, at_s in self._refused_s.items() if key[0] != job}
             forget_parsed()
+
+    def _announce_unused_gpus(self) -> None:
+        for name, report in self._reports.items():
+            reason = report.state.unused_gpus
+            if self._is_present(report) and reason != report.told_unused_gpus:
+                report.told_unused_gpus = reason
+                if reason:
+                    self._tell(printable(f"{name}: {reason}"))
 
     def _store_reasons(self) -> None:
         sites = {name: each.site for name, each in self._reports.items() if self._is_present(each)}

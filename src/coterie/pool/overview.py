@@ -52,7 +52,7 @@ def _device_rows(devices: Sequence[Row], hosts: Hosts, job_names: Mapping[int, s
     rows: list[Row] = []
     for each in devices:
         host = added.get(each["pairing_id"])
-        note = Site(**each.get("site", {})).version_problem
+        note = Site(**each.get("site", {})).version_problem or each.get("unused_gpus", "")
         if host and not each["is_present"]:
             note = hosts.problem(host)
         row = {key: each[key] for key in ("name", *UNHEARD)} | {"job": job_names.get(each["job"])}

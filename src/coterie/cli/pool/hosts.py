@@ -95,6 +95,7 @@ def add(
     with command_output(as_json) as write_output:
         from coterie.pool.hosts import installation
         from coterie.pool.queue import Queue
+        from coterie.runs.log.event_text import printable
 
         wanted = _wanted_host(destination, options)
         try:
@@ -102,10 +103,12 @@ def add(
             host = installation.complete(queue, wanted)
             write_output(None, [f"Installing Coterie {coterie.__version__} on {host.name}."])
             host = installation.install(queue, host)
-            labels = [each["label"] for each in installation.await_devices(queue, host)]
+            devices = installation.await_devices(queue, host)
         except JobError as error:
             raise JobError(f"{error}\n{STILL_BILLED}" if options.rented else str(error)) from None
+        labels = [each["label"] for each in devices]
         lines = [f"{host.name} has joined the pool with {', '.join(labels)}, using {host.python}."]
+        lines += [printable(each["unused_gpus"]) for each in devices if each.get("unused_gpus")]
         if options.rented:
             lines.append(f"To use it, run: coterie submit --on {host.name} COMMAND")
         else:

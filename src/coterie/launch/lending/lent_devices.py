@@ -13,9 +13,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from coterie.launch.lending.lent_process import ForkServers, LentProcess
-from coterie.machine.compute.devices import find_devices, gpu_environment, visible_gpus
+from coterie.machine.compute.devices import (
+    find_devices,
+    gpu_environment,
+    idle_gpu_reason,
+    unused_gpu_problem,
+    visible_gpus,
+)
 from coterie.machine.compute.gpu_health import LENT_GPU_VARIABLE, OUT_OF_USE, GpuHealth
 from coterie.machine.compute.gpu_use import UNREADABLE, GpuClaim, read_gpu_use, read_mig_use
+from coterie.machine.limits import resources
 from coterie.machine.limits.resources import granted_cores, memory_available_bytes, read_text
 from coterie.runs.folder.liveness import file_age_s
 from coterie.transport.pairing.store import StoredPairing
@@ -24,6 +31,7 @@ WATCH_S = 3.0
 COMMAND_TIMEOUT_S = 20.0
 MEASURE_TIMEOUT_S = 300.0
 SPEED_LIFETIME_S = 86_400.0  # Other programs may have slowed a measurement down.
+MAX_NOTE_LENGTH = 1000  # A pool refuses longer texts.
 UNCHECKED = "checking whether its owner needs it"
 
 
@@ -102,6 +110,17 @@ def list_devices() -> list[LentDevice]:
     for device in devices:
         device.read_idle_memory()
     return devices
+
+
+def describe_unused_gpus(lends_all: bool) -> str:
+    """Say why this machine does not lend all of its GPUs, or return "" if it does."""
+    found = find_devices()
+    num_lent = None if lends_all else 1
+    sentences = [idle_gpu_reason(found, num_lent, "the machine has joined without --all-gpus")]
+    if problem := unused_gpu_problem(found, found.gpus or resources.gpus()):
+        cause, remedy = problem
+        sentences.append(f"{cause}. To use it, {remedy}.")
+    return " ".join(sentences).strip()[:MAX_NOTE_LENGTH]
 
 
 def environment_for(devices: Sequence[LentDevice]) -> dict[str, str]:

@@ -18,6 +18,7 @@ from coterie.launch.lending.lent_devices import (
     UNCHECKED,
     LentDevice,
     OwnerWatch,
+    describe_unused_gpus,
     environment_for,
     have_been_tested,
     list_devices,
@@ -129,6 +130,7 @@ class StayingMachine:
             shutil.rmtree(left, ignore_errors=True)
         self._identity = store.identity(to_agent_name(socket.gethostname()))
         self._devices = list_devices()
+        self._unused_gpus = {each: describe_unused_gpus(lends_all=each) for each in (False, True)}
         self._watch = OwnerWatch(self._devices, self._own_pids)
         self._servers = ForkServers()
         self._discovery: Discovery | None = None
@@ -237,6 +239,7 @@ class StayingMachine:
                 flops=device.flops or 0.0,
                 held=elsewhere if work and held in ("", UNCHECKED) else held,
                 is_broken=bool(device.problem),
+                unused_gpus="" if states else self._unused_gpus_for(owner),
                 accepts_code="--accept-code" in owner.arguments,
                 has_files=has_files,
                 run_id="" if work is None or is_elsewhere else work.run_id,
@@ -267,6 +270,9 @@ class StayingMachine:
         names = agent_names(owner.option("name") or self._identity.name, len(devices))
         return dict(zip(names, devices, strict=True))
 
+    def _unused_gpus_for(self, owner: StoredPairing) -> str:
+        return self._unused_gpus["--all-gpus" in owner.arguments]
+
     def _num_threads(self, owner: StoredPairing) -> int:
         num_usable = sum(not each.unusable for each in self._lent_to(owner).values())
         share = max(1, int(granted_cores()) // num_usable)
@@ -279,6 +285,8 @@ class StayingMachine:
     def _read_pairings(self) -> None:
         if (owners := self._store.pairings("owner")) != self._owners:
             self._owners = owners
+            for reason in sorted({*map(self._unused_gpus_for, owners)} - {""}):
+                self._tell(reason)
             if not self._is_own:
                 self._retries.clear()  # New options may solve the problem.
         if self._discovery is None and not all(owner.endpoint for owner in owners):

@@ -202,13 +202,44 @@ def unused_gpu_problem(devices: Devices, nvidia_gpus: Sequence[Gpu]) -> tuple[st
     )
 
 
+def hidden_gpu_cause(devices: Devices, nvidia_gpus: Sequence[Gpu]) -> str:
+    """Return the variable with which the user keeps Coterie off a GPU of this machine, or ""."""
+    if len(nvidia_gpus) <= len(devices.gpus) + len(devices.unused):
+        return ""
+    if requested_device() == "cpu":
+        return resources.DEVICE_VARIABLE
+    return next((name for name in HIDING_VARIABLES if name in os.environ), "")
+
+
+def idle_gpu_reason(devices: Devices, num_used: int | None, cause: str) -> str:
+    """Say which usable GPUs get no agent and why, or return "" if there are none.
+
+    `cause` says why agents use only `num_used` GPUs, which is None if they may use all.
+
+    >>> idle_gpu_reason(Devices("cuda", (Gpu("T4", None),) * 3), 1, "one is enough")
+    'GPUs 1 and 2 are not used, because one is enough.'
+    """
+    if devices.kind != "cuda":
+        num_used = 1
+        cause = f"each command uses only the first {devices.kind} device"
+    if num_used is None or num_used >= len(devices.gpus):
+        return ""
+    *others, last = map(str, devices.indices[num_used:])
+    if others:
+        return f"GPUs {', '.join(others)} and {last} are not used, because {cause}."
+    return f"GPU {last} is not used, because {cause}."
+
+
 def device_notice(named_device: str = "", num_agents: int | None = None) -> list[str]:
-    """Return the lines that name the devices of some agents, and any GPU that cannot be used."""
+    """Return the lines that name the devices of some agents, and say why any GPU is unused."""
     if named_device:
         return [f"Device: {named_device}"]
     devices = find_devices()
     used = devices.gpus[: num_agents if devices.kind == "cuda" else 1]
     lines = [f"Device: {replace(devices, gpus=used).describe()}"]
+    cause = "each process uses one GPU, and this command starts fewer processes than there are GPUs"
+    if reason := idle_gpu_reason(devices, num_agents, cause):
+        lines.append(reason)
     if problem := unused_gpu_problem(devices, devices.gpus or resources.gpus()):
         found, remedy = problem
         silence = f"To use the CPU without this warning, set {resources.DEVICE_VARIABLE}=cpu."

@@ -21,7 +21,12 @@ from typing import Any, Literal
 
 import psutil
 
-from coterie.machine.compute.devices import Devices, find_devices, unused_gpu_problem
+from coterie.machine.compute.devices import (
+    Devices,
+    find_devices,
+    hidden_gpu_cause,
+    unused_gpu_problem,
+)
 from coterie.machine.limits.resources import MachineResources, achieved_cores, read_resources
 from coterie.machine.limits.throttle import can_throttle
 from coterie.machine.network.addresses import listen_on, parse_listen_address
@@ -274,6 +279,12 @@ def _check_gpus(facts: MachineFacts) -> Iterator[HealthFinding]:
         )
     if problem := unused_gpu_problem(facts.devices, facts.machine.gpus):
         yield HealthFinding("warning", *problem)
+    elif variable := hidden_gpu_cause(facts.devices, facts.machine.gpus):
+        yield HealthFinding(
+            "note",
+            f"a GPU is not used, because {variable} excludes it",
+            f"unset {variable} to use all GPUs",
+        )
 
 
 def _check_container(facts: MachineFacts) -> Iterator[HealthFinding]:

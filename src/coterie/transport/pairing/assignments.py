@@ -30,6 +30,7 @@ class DeviceState(BaseModel):
     flops: float = Field(default=0.0, ge=0, allow_inf_nan=False)  # 0 until it has been measured
     held: Text = ""  # why the owner keeps it, such as "paused until 18:00"
     is_broken: bool = False  # whether it is held because it cannot compute
+    unused_gpus: Text = ""  # why its machine does not lend all of its GPUs
     accepts_code: bool = True
     has_files: bool = True  # in the folder in which its machine has joined
     run_id: Hex = ""  # of the run for which its agent works, also while that agent leaves
