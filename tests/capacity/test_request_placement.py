@@ -107,6 +107,12 @@ def test_no_alternative_is_faster_and_variants_equal_a_new_placement() -> None:
     assert place_requests(last).machine_variants[-1].refused == "no machine would be left"
 
 
+def test_a_machine_that_gets_no_requests_is_explained() -> None:
+    placement = place_requests(asking(seconds={"camera": 0.001, "edge": 0.12}))
+    assert placement.fractions["edge"] == 0
+    assert "Because: edge is unused, since it" in "\n".join(describe_placement(placement))
+
+
 def test_a_placement_is_described_in_sentences() -> None:
     words = list(describe_placement(place_requests(CAMERAS)))
     assert words[0] == (
