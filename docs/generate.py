@@ -254,7 +254,7 @@ VARIABLES = {
         "COTERIE_JOB_ID": "The ID of the job for which `coterie pool --notify` runs its command.",
         "COTERIE_JOB_NAME": "The job's name.",
         "COTERIE_JOB_STATE": "The state in which the job has ended.",
-        "COTERIE_JOB_REASON": "The reason why the job has ended.",
+        "COTERIE_JOB_REASON": "The reason why the job has ended. On Windows, it has no `&` or `%`.",
         "COTERIE_JOB_FOLDER": "The job's run folder.",
         "COTERIE_JOB_SWEEP": "The job's sweep, if it has one.",
     },

@@ -750,6 +750,12 @@ def test_a_change_among_more_reads_than_are_followed_is_named(run, monkeypatch, 
     assert run.finish().partition(" or read")[0] == expected
 
 
+def test_a_lost_machine_may_have_had_a_first_file(run):
+    with run.rank("laptop"):
+        write("best.pt")
+    assert f"that file is only in {run.laptop}" in run.lose_laptop()
+
+
 @pytest.mark.parametrize("writer", NAMES)
 def test_a_lost_machine_that_used_to_save_may_have_had_a_last_file(run, monkeypatch, writer):
     monkeypatch.setattr("coterie.coordinator.files.script_files.FILE_TIME_ERROR_NS", -(10**9))

@@ -267,6 +267,11 @@ class FolderHub:
                 f"again in its last seconds, that file is only in {peer.status.folder} on its "
                 "machine. Check that you have the newest one."
             )
+        elif not names and not peer.status.unsent:
+            self._new_notes.append(
+                f"{name} was lost before it had sent any file. If it saved one in its last "
+                f"seconds, that file is only in {peer.status.folder} on its machine."
+            )
         if at_top := {each for each in names if not folder_of(each)}:
             self._new_notes.append(
                 f"{name} was lost at about the time when the script wrote "

@@ -67,7 +67,8 @@ class BatchKeeper:
             except Exception as error:
                 self.replicas.inbox.put(error)
                 return
-            await asyncio.sleep(min(RETRY_S * 2**num_failures, MAX_RETRY_S))
+            num_doublings = min(num_failures, 32)  # A float cannot hold 2**1024.
+            await asyncio.sleep(min(RETRY_S * 2**num_doublings, MAX_RETRY_S))
 
     async def _offer(self, agent: RemoteAgent) -> None:
         """Load the model, and pass chunks to the agent until a call fails."""
