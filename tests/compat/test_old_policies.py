@@ -80,8 +80,8 @@ def test_a_new_network_takes_the_scaling_of_old_weights():
 
 def test_a_run_cannot_be_resumed_with_other_scaling():
     from coterie.config.job import load_job
-    from coterie.launch.start.choose_trainer import pin_space_versions
+    from coterie.launch.start.choose_trainer import pin_versions
 
     job = load_job(Path("grid.yaml"), ["task.space_version=2"])
     with pytest.raises(JobError, match="trained with space_version 1"):
-        pin_space_versions(job, Path("runs/grid/checkpoints/step-2"))
+        pin_versions(job, Path("runs/grid/checkpoints/step-2"))

@@ -49,7 +49,7 @@ def test_guarded_imports_are_not_needed(tmp_path: Path) -> None:
 
 
 def test_the_package_to_install_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(installed.sys, "modules", {})
+    monkeypatch.delitem(installed.sys.modules, "sklearn", raising=False)
     monkeypatch.setattr(installed.importlib.util, "find_spec", lambda name: None)
     with pytest.raises(JobError, match=r"scikit-learn is not .*pip install .scikit-learn>="):
         check_installed(job(tmp_path, "coterie.tasks.digits:model"))

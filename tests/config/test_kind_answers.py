@@ -99,9 +99,7 @@ def pinned(task, stored, monkeypatch):
     """Return a task as it runs: anew if `stored` is None, or else from a checkpoint with it."""
     monkeypatch.setattr(choose_trainer, "read_meta", lambda _: (None, {"job": {"task": stored}}))
     folder = None if stored is None else Path("step-1")
-    job = choose_trainer.pin_space_versions(job_of(task), folder)
-    job = choose_trainer._pin_balance_version(job, folder)
-    return choose_trainer._pin_split(job, folder).task
+    return choose_trainer.pin_versions(job_of(task), folder).task
 
 
 @pytest.mark.parametrize(

@@ -37,6 +37,7 @@ PRELOADED = [
     *("coterie.launch.processes.coordinator_process", "coterie.launch.start.choose_trainer"),
     *("coterie.agents.runtime.executor", "torch._dynamo", "torch._inductor.config", "peft"),
     *("coterie.scripts.ranks.restore.follow", "lightning", "transformers.trainer"),
+    *("coterie.tasks.building.table_task", "coterie.tasks.fine_tuning", "coterie.tasks.images"),
     *("transformers.models.llama.modeling_llama", "transformers.models.bert.modeling_bert"),
 ]
 WARM_MODULES = ("coterie.cli", "coterie.launch.", "coterie.scripts.ranks", "tests.support.forks")

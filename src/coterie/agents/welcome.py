@@ -7,14 +7,7 @@ import os
 import torch
 
 import coterie
-from coterie.config.data_names import listed
-from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
-from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
-from coterie.config.language_model import LanguageModelSpec
-from coterie.config.reinforcement_specs import ReinforcementSpec
-from coterie.config.table_spec import TableSpec
-from coterie.config.task_specs import MultiSpec, SeparateSpec
 from coterie.errors import JoinError
 from coterie.machine.compute.memory_limit import own_limit_bytes
 from coterie.machine.compute.torch_device import device_free_bytes, device_id, free_bytes
@@ -74,7 +67,7 @@ def may_connect_to_peers(job: Job) -> bool:
     >>> may_connect_to_peers(job), may_connect_to_peers(server_job)
     (True, False)
     """
-    if isinstance(job.task, SeparateSpec):
+    if job.has_separate_tasks:
         return False
     return job.strategy == "auto" or parse(job.strategy).exchange.transport != "server"
 
@@ -90,21 +83,8 @@ def describe_work(job: Job) -> str:
     """
     if job.script is not None:
         work = f"runs {' '.join((job.script.path, *job.script.args))}"
-    elif isinstance(job.task, MultiSpec | SeparateSpec):
-        work = f"trains {', '.join(job.task.tasks)}"
-    elif isinstance(job.task, ReinforcementSpec):
-        work = f"trains a policy in {job.task.environment_name}"
-    elif isinstance(job.task, LanguageModelSpec):
-        work = f"fine-tunes {job.task.model} on {', '.join(listed(job.task.train))}"
-    elif isinstance(job.task, Seq2SeqSpec | DetectionSpec):
-        work = f"fine-tunes {job.task.pretrained} on {', '.join(listed(job.task.train))}"
-    elif isinstance(job.task, ImagesSpec):
-        model = job.task.model.call if job.task.model else job.task.pretrained
-        work = f"trains {model or 'a small network'} on the images in {job.task.train}"
-    elif isinstance(job.task, TableSpec):
-        work = f"trains {job.task.model.call} on {', '.join(listed(job.task.train))}"
     else:
         assert job.task is not None
-        work = f"trains {job.task.model.call} on {job.task.train.call}"
+        work = job.task.describe()
     limits = " or ".join(f"{name} {limit:g}" for name, limit in job.until.items())
     return printable(f"{job.name}: {work}" + (f", until {limits}" if limits else ""))

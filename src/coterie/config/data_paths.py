@@ -5,33 +5,21 @@ from __future__ import annotations
 from collections.abc import Collection
 from pathlib import Path
 
-from coterie.config.data_names import is_on_hub, listed, split_part
-from coterie.config.hub_specs import HubSpec
-from coterie.config.images_spec import ImagesSpec
+from coterie.config.data_names import is_on_hub, split_part
 from coterie.config.job import Job
-from coterie.config.language_model import LanguageModelSpec
 from coterie.config.project_files import is_in_project
-from coterie.config.table_spec import TableSpec
 
 HUB_PERMISSION = "hub-datasets"  # No module has this name, so allowing it allows no calls.
 
 
 def data_paths(job: Job) -> dict[str, list[str]]:
     """Return the names of a built-in task's data by their keys."""
-    if not isinstance(job.task, LanguageModelSpec | TableSpec | ImagesSpec | HubSpec):
-        return {}
-    values = job.task.model_dump(include={"train", "validation", "test"})
-    return {key: listed(value) for key, value in values.items() if isinstance(value, str | list)}
+    return job.task.data_paths if job.task else {}
 
 
 def model_paths(job: Job) -> dict[str, list[str]]:
     """Return the names of a built-in task's pretrained models, which may be folders, by key."""
-    if not isinstance(job.task, LanguageModelSpec | TableSpec | ImagesSpec | HubSpec):
-        return {}
-    values = job.task.model_dump(include={"model", "adapter", "pretrained", "distillation"})
-    distillation = values.pop("distillation", None) or {}
-    values |= {f"distillation.{k}": distillation.get(k) for k in ("teacher", "teacher_adapter")}
-    return {key: [value] for key, value in values.items() if isinstance(value, str)}
+    return job.task.model_paths if job.task else {}
 
 
 def paths_outside_root(job: Job, allowed_modules: Collection[str] = ()) -> list[str]:

@@ -7,11 +7,12 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from coterie.config.data_names import DataNames, Encoding
-from coterie.config.fields import JobSection, Positive, omitted_if_none
+from coterie.config.fields import Positive, omitted_if_none
 from coterie.config.images_spec import Name
+from coterie.config.task_section import PretrainedSpec
 
 
-class HubSpec(JobSection):
+class HubSpec(PretrainedSpec):
     """The settings that the tasks `seq2seq` and `detection` have in common."""
 
     pretrained: Name
@@ -25,11 +26,20 @@ class HubSpec(JobSection):
     max_grad_norm: Positive | None = 1.0
     """The norm to which gradients are clipped."""
 
+    model_builder = "coterie.tasks.hub.model:trained_model"
+
     _serialize = omitted_if_none("revision")
 
     @property
     def scores(self) -> tuple[str, ...]:
         return ()
+
+    def describe(self) -> str:
+        return f"fine-tunes {self.pretrained} on {', '.join(self.data_paths['train'])}"
+
+    @property
+    def needed_packages(self) -> dict[str, str]:
+        return {"transformers": f"the model {self.pretrained}"}
 
 
 class Seq2SeqSpec(HubSpec):
@@ -52,6 +62,10 @@ class Seq2SeqSpec(HubSpec):
     """The number of tokens after which training truncates a text or a label. The default is the
     model's limit."""
 
+    builder = "coterie.tasks.hub.seq2seq:Seq2Seq"
+    optional_packages = ("sacrebleu",)
+    preprocessing_keys = frozenset({"text", "label"})
+
 
 class DetectionSpec(HubSpec):
     """Fine-tuning of an object detector, such as DETR, on boxes in COCO's format."""
@@ -71,6 +85,14 @@ class DetectionSpec(HubSpec):
     """The names of the categories, in the order of the model's outputs. By default, the model keeps
     its own classes."""
 
+    builder = "coterie.tasks.hub.detection:ObjectDetection"
+    preprocessing_keys = frozenset({"classes"})
+
     @property
     def scores(self) -> tuple[str, ...]:
         return "map", "map_50"
+
+    @property
+    def needed_packages(self) -> dict[str, str]:
+        own = dict.fromkeys(("PIL", "scipy", "pycocotools"), "training a detector")
+        return super().needed_packages | own

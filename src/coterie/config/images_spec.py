@@ -6,7 +6,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from coterie.config.fields import CallableRef, Flag, JobSection, Positive, omitted_if_none
+from coterie.config.fields import CallableRef, Flag, Positive, omitted_if_none
+from coterie.config.task_section import PretrainedSpec
 from coterie.config.use_spec import UseSpec
 from coterie.errors import JobError
 
@@ -17,7 +18,7 @@ Side = Annotated[int, Field(strict=True, ge=1, le=MAX_SIDE_PIXELS)]
 Finite = Annotated[float, Field(strict=True, allow_inf_nan=False)]
 
 
-class ImagesSpec(JobSection):
+class ImagesSpec(PretrainedSpec):
     """Classification of images that lie in one subfolder for each class.
 
     >>> ImagesSpec(train="photos", classes=["cat", "dog"]).shape
@@ -66,6 +67,12 @@ class ImagesSpec(JobSection):
     """Changes to how the trained model reads raw input. By default it reads images as in
     training."""
 
+    builder = "coterie.tasks.images:images_task"
+    model_builder = "coterie.tasks.image_models:trained_model"
+    optional_packages = ("PIL",)
+    # Another split would evaluate on images that were trained on.
+    preprocessing_keys = frozenset({"classes", "size", "channels", "mean", "std", "split"})
+
     _serialize = omitted_if_none("revision", "freeze_batch_norm")
 
     @model_validator(mode="after")
@@ -96,3 +103,7 @@ class ImagesSpec(JobSection):
     @property
     def scores(self) -> tuple[str, ...]:
         return ("accuracy", "auroc") if len(self.classes) == 2 else ("accuracy",)
+
+    def describe(self) -> str:
+        model = self.model.call if self.model else self.pretrained
+        return f"trains {model or 'a small network'} on the images in {self.train}"

@@ -12,9 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from coterie.config.hub_specs import HubSpec
 from coterie.config.job import Job
-from coterie.config.language_model import LanguageModelSpec
+from coterie.config.task_section import PretrainedSpec
 from coterie.config.trackers import TRACKERS, tracker_names
 from coterie.config.user_code import called_names, changes_imports, read_sources
 from coterie.errors import JobError
@@ -66,7 +65,6 @@ EXTRAS: dict[str, tuple[str, str]] = {
     **{name: (name, "track") for name in TRACKERS},
 }
 INDEPENDENT_EXTRAS = ("libraries", "tasks", "track")  # Each of their packages works alone.
-TASK_EXTRAS = {"images": ["PIL"], "reinforcement": ["gymnasium"], "seq2seq": ["sacrebleu"]}
 REPLICA_PACKAGES = ("orjson", "prometheus_client")
 HUB_MODEL_EXTRAS = ("transformers", "av", "gguf", "jsonschema", "llguidance", "llvmlite")
 
@@ -161,15 +159,8 @@ def needed_packages(job: Job) -> Iterator[tuple[str, str]]:
     """Yield each package that a job needs, together with what needs it."""
     if any(call.startswith("coterie.tasks.digits:") for call in called_names(job)):
         yield "sklearn", "coterie.tasks.digits"
-    if isinstance(job.task, LanguageModelSpec):
-        for package in ("transformers", "peft") if job.task.lora else ("transformers",):
-            yield package, "fine-tuning a language model"
-        if job.task.lora and job.task.bits in (4, 8):
-            yield "bitsandbytes", f"storing weights in {job.task.bits} bits"
-    if isinstance(job.task, HubSpec):
-        yield "transformers", f"the model {job.task.pretrained}"
-        for package in ("PIL", "scipy", "pycocotools") if job.task.kind == "detection" else ():
-            yield package, "training a detector"
+    if job.task is not None:
+        yield from job.task.needed_packages.items()
     if job.knowledge is not None and job.knowledge.store and job.agents.num_requested != 1:
         yield "confluent_kafka", "knowledge.store"
 
@@ -177,10 +168,12 @@ def needed_packages(job: Job) -> Iterator[tuple[str, str]]:
 def task_extras(job: Job) -> Iterator[str]:
     """Yield the optional packages that Coterie may import in order to build a job's task."""
     yield from (package for package, _ in needed_packages(job))
-    for spec in (job.task, *getattr(job.task, "tasks", {}).values()):
-        yield from TASK_EXTRAS.get(getattr(spec, "kind", ""), ())
-        if pretrained := getattr(spec, "pretrained", None):
-            yield "timm" if pretrained.rpartition("/")[0] in ("", "timm") else "transformers"
+    if job.task is None:
+        return
+    for spec in (job.task, *job.task.subtasks.values()):
+        yield from spec.optional_packages
+    if isinstance(job.task, PretrainedSpec) and (name := job.task.pretrained):
+        yield "timm" if name.rpartition("/")[0] in ("", "timm") else "transformers"
 
 
 def _imported_packages(job: Job) -> Iterator[tuple[str, str]]:

@@ -35,6 +35,7 @@ from coterie.config.reinforcement_specs import with_learning_defaults
 from coterie.config.run_names import is_run_name
 from coterie.config.support import check_job
 from coterie.config.table_spec import TableSpec
+from coterie.config.task_section import BaseModelRef
 from coterie.config.task_specs import (
     BUDGETS,
     PATIENCE,
@@ -490,7 +491,7 @@ class Job(JobSection):
             )
         if self.task is not None:
             check_best_metric(self.best, self.task.scores)
-        if self.script is not None or isinstance(self.task, SeparateSpec):
+        if self.script is not None or self.has_separate_tasks:
             return self
         if isinstance(self.task, MultiSpec):
             check_task_owners(self.task.place, self.task.priority, tuple(self.task.tasks))
@@ -502,8 +503,29 @@ class Job(JobSection):
     @property
     def can_be_split(self) -> bool:
         """Whether the task's model can be trained in stages, which all see the whole batch."""
-        has_blocks = isinstance(self.task, TaskSpec) and bool(self.task.blocks)
-        return has_blocks or isinstance(self.task, LanguageModelSpec)
+        return self.task is not None and self.task.can_be_split
+
+    @property
+    def base_model(self) -> BaseModelRef | None:
+        """The pretrained model that the task fine-tunes, if it has one."""
+        return self.task.base_model if self.task else None
+
+    @property
+    def has_separate_tasks(self) -> bool:
+        """Whether the job has tasks that each train their own model."""
+        return isinstance(self.task, SeparateSpec)
+
+    @property
+    def has_owners(self) -> bool:
+        """Whether the tasks of a multi-task model are assigned to particular agents."""
+        return isinstance(self.task, MultiSpec) and self.task.place != "everywhere"
+
+    @property
+    def named_tasks(self) -> Mapping[str, AnySpec]:
+        """The task of each model. A single task has the name "", and a script has no task."""
+        if isinstance(self.task, SeparateSpec):
+            return self.task.tasks
+        return {"": self.task} if self.task else {}
 
     def check_batch_per_agent(self) -> None:
         """Raise JobError unless the batch has a sample for each agent that holds a whole model."""

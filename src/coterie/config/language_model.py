@@ -8,9 +8,10 @@ from typing import Annotated, Final, Literal
 from pydantic import Field, PlainSerializer, field_validator, model_validator
 
 from coterie.config.chat_options import ChatOptions, ColumnRole, Condition, TemplateOptions
-from coterie.config.data_names import Encoding
+from coterie.config.data_names import Encoding, listed
 from coterie.config.fields import Flag, JobSection, Positive, omitted_if_none, with_short_form
 from coterie.config.post_training import REWARD, DistillationSpec, DpoSpec, GrpoSpec
+from coterie.config.task_section import BaseModelRef, TaskSection
 from coterie.errors import JobError
 
 MODEL_VERSION: Final = 2
@@ -58,7 +59,7 @@ class LoraSpec(JobSection):
         return self.alpha or 2 * self.rank
 
 
-class LanguageModelSpec(JobSection):
+class LanguageModelSpec(TaskSection):
     """Fine-tuning of a Hugging Face causal language model on conversations or text.
 
     >>> LanguageModelSpec(model="openai-community/gpt2", train="chats.jsonl").lora.rank
@@ -140,6 +141,9 @@ class LanguageModelSpec(JobSection):
     distillation: DistillationSpec | None = None
     """Trains on a teacher's scores of the model's own responses to prompts."""
 
+    builder = "coterie.tasks.fine_tuning:LanguageModel"
+    validates_itself = True
+
     _serialize = omitted_if_none(
         "encoding", "adapter", "adapter_revision", "chat_template", "evaluate_start"
     )
@@ -220,3 +224,31 @@ class LanguageModelSpec(JobSection):
     @property
     def scores(self) -> tuple[str, ...]:
         return (REWARD,) if self.grpo else ()
+
+    def describe(self) -> str:
+        return f"fine-tunes {self.model} on {', '.join(listed(self.train))}"
+
+    @property
+    def base_model(self) -> BaseModelRef:
+        return BaseModelRef("model", self.model, self.revision, self.trust_remote_code)
+
+    @property
+    def model_paths(self) -> dict[str, list[str]]:
+        names = {"model": self.model, "adapter": self.adapter}
+        if self.distillation:
+            names["distillation.teacher"] = self.distillation.teacher
+            names["distillation.teacher_adapter"] = self.distillation.teacher_adapter
+        return {key: [name] for key, name in names.items() if name is not None}
+
+    @property
+    def needed_packages(self) -> dict[str, str]:
+        packages = {"transformers": "fine-tuning a language model"}
+        if self.lora:
+            packages["peft"] = "fine-tuning a language model"
+        if self.lora and self.bits in (4, 8):
+            packages["bitsandbytes"] = f"storing weights in {self.bits} bits"
+        return packages
+
+    @property
+    def can_be_split(self) -> bool:
+        return True

@@ -6,7 +6,7 @@ import ast
 import difflib
 import importlib.util
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from coterie.config.job import Job
@@ -100,3 +100,8 @@ def _defined_names(node: ast.AST) -> Iterator[str]:
             yield node.id
         case ast.Import() | ast.ImportFrom():
             yield from (alias.asname or alias.name.partition(".")[0] for alias in node.names)
+
+
+def needs_caller(names: Iterable[str]) -> bool:
+    """Return whether any of these rewards and tools exists only in the program that passed it."""
+    return any(name.startswith(f"{THIS_PROCESS}:") for name in names)

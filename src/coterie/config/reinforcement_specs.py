@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, Self
 
 from pydantic import ValidationInfo, field_validator, model_validator
 
-from coterie.config.fields import CallableRef, JobSection, with_short_form
+from coterie.config.fields import CallableRef, with_short_form
+from coterie.config.task_section import TaskSection
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import quoted_value
 from coterie.errors import JobError
@@ -92,7 +93,7 @@ class EnvironmentRef(CallableRef):
         return call
 
 
-class ReinforcementSpec(JobSection):
+class ReinforcementSpec(TaskSection):
     """A reinforcement learning task.
 
     >>> spec = ReinforcementSpec(environment="CartPole-v1")
@@ -119,6 +120,10 @@ class ReinforcementSpec(JobSection):
     use: UseSpec | None = None
     """How `predict`, `export` and `serve` use the trained policy."""
 
+    builder = "coterie.tasks.building.reinforcement_task:reinforcement_task"
+    has_datasets = False
+    optional_packages = ("gymnasium",)
+
     @field_validator("environment", mode="before")
     @classmethod
     def _tell_functions_from_names(cls, found: object) -> object:
@@ -142,6 +147,21 @@ class ReinforcementSpec(JobSection):
     def scores(self) -> tuple[str, ...]:
         """The metrics that `until` can use. `success` exists only if the environment reports it."""
         return ("return", "success")
+
+    def describe(self) -> str:
+        return f"trains a policy in {self.environment_name}"
+
+    def pinned(self, stored: Mapping[str, Any] | None) -> Self:
+        asked = self.space_version or self.algorithm.kwargs.get("space_version")
+        version = asked or SPACE_VERSION
+        if stored:
+            version = stored.get("space_version") or 1
+        if asked not in (None, version):
+            raise JobError(
+                f"This run was trained with space_version {version} and cannot be resumed with "
+                f"{asked}. Remove `space_version` from the job, or start a new run."
+            )
+        return self.model_copy(update={"space_version": version})
 
 
 def with_learning_defaults(job: Mapping[str, Any]) -> Mapping[str, Any]:

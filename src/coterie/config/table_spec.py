@@ -11,13 +11,14 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from coterie.config.column_spec import ColumnSpec, DecimalMark, Name, Number, check_unique
-from coterie.config.data_names import DataNames, Encoding
-from coterie.config.fields import CallableRef, Flag, JobSection, Positive, omitted_if_none
+from coterie.config.data_names import DataNames, Encoding, listed
+from coterie.config.fields import CallableRef, Flag, Positive, omitted_if_none
 from coterie.config.forecast_spec import ForecastSpec
+from coterie.config.task_section import PretrainedSpec
 from coterie.errors import JobError
 
 
-class TableSpec(JobSection):
+class TableSpec(PretrainedSpec):
     """Classification or regression on a table. `coterie train FILE --label COLUMN` writes this.
 
     >>> TableSpec(train="a.csv", label="rent", columns=[{"name": "area", "bins": [0, 9]}]).scores
@@ -80,6 +81,14 @@ class TableSpec(JobSection):
     """A function of `(num_inputs, num_outputs)` that returns a `torch.nn.Module`. The default is a
     multilayer perceptron with the arguments `width`, `depth` and `dropout`."""
 
+    builder = "coterie.tasks.building.table_task:load_table_task"
+    model_builder = "coterie.tasks.building.table_task:trained_model"
+    preprocessing_keys = frozenset(
+        {"columns", "missing", "data_version", "forecast"}
+        | {"label", "classes", "label_mean", "label_std", "label_missing"}
+        | {"split", "split_column"}  # Another split would evaluate on rows that were trained on.
+    )
+
     _serialize = omitted_if_none(
         "encoding",
         "data_version",
@@ -99,6 +108,9 @@ class TableSpec(JobSection):
         # A federated guest has no `train`, and shares only the scores that it has agreed to.
         has_auroc = len(self.classes) == 2 and bool(self.train)
         return "accuracy", "balanced_accuracy", *["auroc"] * has_auroc
+
+    def describe(self) -> str:
+        return f"trains {self.model.call} on {', '.join(listed(self.train))}"
 
     @property
     def inputs(self) -> list[ColumnSpec]:

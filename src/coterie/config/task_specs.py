@@ -1,13 +1,13 @@
 """The `task` section of a job file, with one class for each kind of task.
 
-`coterie.tasks.from_spec` builds the task. The property `scores` of each class lists the metrics
-that the task reports, which `until` and `best` can use. No torch is imported.
+`coterie.tasks.from_spec` builds the task. `TaskSection` documents what each class has to say about
+its kind. No torch is imported.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 
 from pydantic import (
     BeforeValidator,
@@ -36,6 +36,7 @@ from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.table_spec import TableSpec
+from coterie.config.task_section import TaskSection
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import quoted_value
 from coterie.errors import JobError
@@ -47,7 +48,9 @@ TEST_LOSS = "test_loss"  # always reported, so the name is reserved
 NEGATIVE_LOSS = "negative_loss"  # the test loss with its sign changed, so that higher is better
 
 
-class _SampledTaskSection(JobSection):
+class DatasetTaskSection(TaskSection):
+    """A task whose model and datasets come from the user's functions."""
+
     model: CallableRef
     """A function that returns a `torch.nn.Module`, or a module class."""
     train: CallableRef
@@ -61,8 +64,26 @@ class _SampledTaskSection(JobSection):
     """How the trained model reads raw input and names its classes, such as `{classes: [cat, dog]}`.
     By default this is taken from the data."""
 
+    builder = "coterie.tasks.building.dataset_task:dataset_task"
+    model_builder = "coterie.tasks.building.dataset_task:trained_model"
+    task_class: ClassVar[str]
+    """The task's class, as `module:name`. It is called with the task's name and `arguments`."""
 
-class TaskSpec(_SampledTaskSection):
+    @classmethod
+    def code_names(cls) -> tuple[str, ...]:
+        return cls.builder, cls.task_class
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """The keys that are set, except for those that tell Coterie how to run the task."""
+        others = {"kind", "use", "blocks", "stages", *_SeparateTaskSection.model_fields}
+        return {key: value for key, value in self if key not in others and value is not None}
+
+    def describe(self) -> str:
+        return f"trains {self.model.call} on {self.train.call}"
+
+
+class TaskSpec(DatasetTaskSection):
     """A supervised learning task.
 
     >>> TaskSpec(model="m:net", train="m:train", test="m:test").loss.call
@@ -89,6 +110,8 @@ class TaskSpec(_SampledTaskSection):
     stages: Annotated[int, Field(strict=True, ge=1)] | None = None
     """The number of agents among which `blocks` are split. By default, the planner chooses it."""
 
+    task_class = "coterie.tasks.supervised:Supervised"
+
     @model_validator(mode="after")
     def _check_stages(self) -> TaskSpec:
         if self.stages and not self.blocks:
@@ -113,8 +136,12 @@ class TaskSpec(_SampledTaskSection):
     def scores(self) -> tuple[str, ...]:
         return tuple(self.metrics)
 
+    @property
+    def can_be_split(self) -> bool:
+        return bool(self.blocks)
 
-class AutoencoderSpec(_SampledTaskSection):
+
+class AutoencoderSpec(DatasetTaskSection):
     """An autoencoder, which learns to reconstruct its input and can detect anomalies.
 
     >>> AutoencoderSpec(model="m:net", train="m:train", test="m:test", anomalies="m:odd").scores
@@ -130,12 +157,14 @@ class AutoencoderSpec(_SampledTaskSection):
     """A function that returns a dataset of anomalies. The metric `auroc` then measures how well the
     error separates them from `test`."""
 
+    task_class = "coterie.tasks.unsupervised.autoencoder:Autoencoder"
+
     @property
     def scores(self) -> tuple[str, ...]:
         return (NEGATIVE_LOSS, "auroc") if self.anomalies else (NEGATIVE_LOSS,)
 
 
-class ContrastiveSpec(_SampledTaskSection):
+class ContrastiveSpec(DatasetTaskSection):
     """Contrastive learning from two views of each sample.
 
     >>> ContrastiveSpec(model="m:net", train="m:train", test="m:test").scores
@@ -158,12 +187,15 @@ class ContrastiveSpec(_SampledTaskSection):
     """A function that returns a labelled dataset for training a linear probe, which is evaluated on
     `test`."""
 
+    task_class = "coterie.tasks.unsupervised.contrastive:Contrastive"
+    model_builder = "coterie.tasks.building.trained_models:contrastive_encoder"
+
     @property
     def scores(self) -> tuple[str, ...]:
         return ("accuracy",) if self.labelled else ("alignment", "uniformity")
 
 
-class ClustersSpec(_SampledTaskSection):
+class ClustersSpec(DatasetTaskSection):
     """A clustering task. `model` is called with some samples, to initialise the centres.
 
     >>> ClustersSpec(model="m:net", train="m:train", test="m:test").scores
@@ -175,12 +207,15 @@ class ClustersSpec(_SampledTaskSection):
     labelled: CallableRef | None = None
     """A function that returns a labelled dataset, against which the clusters are evaluated."""
 
+    task_class = "coterie.tasks.unsupervised.clusters:Clusters"
+    model_builder = "coterie.tasks.building.trained_models:clustering_model"
+
     @property
     def scores(self) -> tuple[str, ...]:
         return (NEGATIVE_LOSS, "ami") if self.labelled else (NEGATIVE_LOSS,)
 
 
-class LightningSpec(_SampledTaskSection):
+class LightningSpec(DatasetTaskSection):
     """A task that trains the `LightningModule` that `model` returns.
 
     >>> LightningSpec(model="m:Net", train="m:train", test="m:test", metrics=["val_acc"]).scores
@@ -192,12 +227,15 @@ class LightningSpec(_SampledTaskSection):
     metrics: list[str] = Field(default_factory=list)
     """The names of metrics that `validation_step` logs, for which higher is better."""
 
+    task_class = "coterie.tasks.lightning:Lightning"
+    model_builder = "coterie.tasks.building.trained_models:lightning_module"
+
     @property
     def scores(self) -> tuple[str, ...]:
         return tuple(self.metrics)
 
 
-class PrototypesSpec(_SampledTaskSection):
+class PrototypesSpec(DatasetTaskSection):
     """A prototypical network, which learns features that lie close to the mean of their class.
 
     >>> PrototypesSpec(model="m:net", train="m:train", test="m:test").scores
@@ -212,6 +250,8 @@ class PrototypesSpec(_SampledTaskSection):
     """The number of samples of each class from which its prototype is computed during training."""
     temperature: Positive = 20.0
     """The factor by which distances are multiplied in the loss."""
+
+    task_class = "coterie.tasks.prototypes:Prototypes"
 
     @property
     def scores(self) -> tuple[str, ...]:
@@ -245,7 +285,20 @@ HeadSpec = Annotated[
 ]
 
 
-class MultiSpec(JobSection):
+class _SeveralTasks(TaskSection):
+    @property
+    def scores(self) -> tuple[str, ...]:
+        """The names METRIC, for the mean over the tasks that report it, and TASK/METRIC."""
+        tasks = self.subtasks
+        means = dict.fromkeys(metric for task in tasks.values() for metric in task.scores)
+        own = [f"{name}/{metric}" for name, task in tasks.items() for metric in task.scores]
+        return (*means, *own)
+
+    def describe(self) -> str:
+        return f"trains {', '.join(self.subtasks)}"
+
+
+class MultiSpec(_SeveralTasks):
     """Several tasks in one model, with a shared trunk and a head for each.
 
     >>> spec = MultiSpec.model_validate({"trunk": "m:trunk", "train": "m:table", "test": "m:table",
@@ -280,6 +333,9 @@ class MultiSpec(JobSection):
     use: UseSpec | None = None
     """How the trained model reads raw input. By default this is taken from the data."""
 
+    builder = "coterie.tasks.building.multi_task:multi_task"
+    model_builder = "coterie.tasks.building.multi_task:trained_model"
+
     _serialize = omitted_if_none("balance_version")
 
     @model_validator(mode="before")
@@ -309,9 +365,19 @@ class MultiSpec(JobSection):
         return schema
 
     @property
-    def scores(self) -> tuple[str, ...]:
-        """The names METRIC, for the mean over the tasks that report it, and TASK/METRIC."""
-        return _scores({name: task.scores for name, task in self.tasks.items()})
+    def subtasks(self) -> Mapping[str, TaskSection]:
+        return self.tasks
+
+    def pinned(self, stored: Mapping[str, Any] | None) -> Self:
+        version = self.balance_version or BALANCE_VERSION
+        if stored is not None:
+            version = stored.get("balance_version", 1)
+        if self.balance_version not in (None, version):
+            raise JobError(
+                f"This run was trained with `balance_version` {version}, which decides the samples "
+                "of an epoch. Remove that key from the job, or start a new run."
+            )
+        return self.model_copy(update={"balance_version": version})
 
 
 class _SeparateTaskSection(JobSection):
@@ -356,7 +422,7 @@ SeparateTaskSpec = Annotated[
 ]
 
 
-class SeparateSpec(JobSection):
+class SeparateSpec(_SeveralTasks):
     """Several tasks that each have their own model, and can exchange knowledge.
 
     >>> task = SeparateTask(model="m:net", train="m:train", test="m:test", agents=2)
@@ -372,6 +438,8 @@ class SeparateSpec(JobSection):
     """How learners hold out samples for acceptance tests. `distinct` reads all samples once, and
     keeps those with equal inputs on one side. A new run uses it by default, and a resumed run keeps
     its split."""
+
+    builder = "coterie.tasks.building.kinds:refuse_separate_tasks"
 
     _serialize = omitted_if_none("split")
 
@@ -397,26 +465,33 @@ class SeparateSpec(JobSection):
         }
 
     @property
-    def scores(self) -> tuple[str, ...]:
-        """The names METRIC, for the mean over the tasks that report it, and TASK/METRIC."""
-        return _scores({name: task.scores for name, task in self.tasks.items()})
+    def subtasks(self) -> Mapping[str, TaskSection]:
+        return self.tasks
+
+    def pinned(self, stored: Mapping[str, Any] | None) -> Self:
+        stored_tasks = (stored or {}).get("tasks", {})
+        tasks = {name: task.pinned(stored_tasks.get(name)) for name, task in self.tasks.items()}
+        split = self.split or "distinct"
+        if stored is not None:
+            split = stored.get("split", "random")
+        if self.split not in (None, split):
+            raise JobError(
+                f"This run was trained with the split `{split}`, which decides the held-out "
+                "samples. Remove `task.split` from the job, or start a new run."
+            )
+        return self.model_copy(update={"tasks": tasks, "split": split})
 
 
 def _student_names(task: str, num_agents: int) -> list[str]:
     return [task, *(f"{task}-{number}" for number in range(2, num_agents + 1))]
 
 
-def _scores(scores_by_task: Mapping[str, Sequence[str]]) -> tuple[str, ...]:
-    means = dict.fromkeys(metric for metrics in scores_by_task.values() for metric in metrics)
-    return (
-        *means,
-        *(f"{name}/{metric}" for name in scores_by_task for metric in scores_by_task[name]),
-    )
-
-
-SampledSpec = TaskSpec | AutoencoderSpec | ContrastiveSpec | ClustersSpec | PrototypesSpec
 AnySpec = (
-    SampledSpec
+    TaskSpec
+    | AutoencoderSpec
+    | ContrastiveSpec
+    | ClustersSpec
+    | PrototypesSpec
     | LightningSpec
     | MultiSpec
     | SeparateSpec

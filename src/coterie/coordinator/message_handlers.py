@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from coterie.config.job import Job
 from coterie.coordinator import user_scripts
 from coterie.coordinator.admission import (
     handle_hello,
@@ -20,6 +19,7 @@ from coterie.coordinator.admission import (
 from coterie.coordinator.decisions.guesses import with_memory_share
 from coterie.coordinator.decisions.measurements import record_report
 from coterie.coordinator.decisions.prediction_errors import record_fluctuation
+from coterie.coordinator.failure_text import failure_text as failure_text
 from coterie.coordinator.main_process import release_output
 from coterie.coordinator.reconnects import handle_heartbeat
 from coterie.coordinator.rounds.compare_weights import record_digest
@@ -47,7 +47,7 @@ from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer
-from coterie.transport.control.messages import OUT_OF_MEMORY, SERVER, Stop
+from coterie.transport.control.messages import SERVER, Stop
 from coterie.transport.control.timed_messages import QueueProgress
 from coterie.world import Device, Layer
 
@@ -333,29 +333,3 @@ def _can_others_continue(run: Run, name: str) -> bool:
         return run.num_agents > 1
     others = membership.up_to_date & membership.members.keys() - {name}
     return bool(others) or find_successor(run, without=name) is not None
-
-
-def failure_text(job: Job, agents: str, raised: messages.CodeRaised) -> str:
-    """Explain why a run ends after an exception on these agents, and what to do about it."""
-    if raised.place == OUT_OF_MEMORY:
-        own_advice = raised.remedy if raised.fitting_fraction is None else ""
-        advice = own_advice or _batch_advice(job, raised.fitting_fraction)
-        return f"Memory ran out on {agents}. {advice}"
-    remedy = raised.remedy.rstrip(".") or "Fix the error, then resume the run"
-    return f"{agents}: {raised.reason.rstrip('.')}. {remedy[0].upper()}{remedy[1:]}."
-
-
-def _batch_advice(job: Job, fitting_fraction: float | None) -> str:
-    """Suggest a batch size that fits into memory, based on an agent's measurement."""
-    batch = job.batch
-    if fitting_fraction is None or batch < 2:
-        return "Free some memory, or use a smaller model."
-    where = "the loader's batch_size" if job.script else "batch"
-    if not fitting_fraction:
-        return f"Lower {where} from {batch:,} to {batch // 2:,} or less."
-    if (fitting := min(batch - 1, int(batch * fitting_fraction))) <= 1:  # No estimate is below 1.
-        return (
-            f"Lower {where} from {batch:,} to 1. If that is not enough, free some memory, or use "
-            "a smaller model."
-        )
-    return f"Lower {where} from {batch:,} to {fitting:,}, which fits according to the measurements."

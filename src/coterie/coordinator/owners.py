@@ -113,13 +113,13 @@ def _split_samples(
 
 def check_sources(job: Job, sources: TaskSources, num_train: int) -> None:
     """Raise JobError if an agent's data sources do not match the job's tasks."""
-    if not isinstance(job.task, MultiSpec) or job.task.place == "everywhere":
+    if job.task is None or not job.has_owners:
         return
     found = sorted(task for tasks, _ in sources for task in tasks)
-    expected = sorted(task for task in job.task.tasks if task in found)  # some may be left out
+    expected = sorted(task for task in job.task.subtasks if task in found)  # some may be left out
     if found != expected or sum(size for _, size in sources) != num_train:
         raise JobError(
-            f"The job has {num_train} samples of {', '.join(sorted(job.task.tasks))}, but an "
+            f"The job has {num_train} samples of {', '.join(sorted(job.task.subtasks))}, but an "
             f"agent has the data sources {tuple(sources)}. Give each machine the same code and "
             "dataset."
         )

@@ -11,7 +11,6 @@ from torch import nn
 
 from coterie.config.job import Job, load_run_job
 from coterie.config.reinforcement_specs import ReinforcementSpec
-from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
 from coterie.machine.compute.torch_device import best_device
 from coterie.runs.checkpoints import checkpoint
@@ -65,11 +64,11 @@ class TrainedAgent:
 
 def _choose_task(job: Job, name: str) -> tuple[str, object]:
     """Return the named task or the only one. Its name is "" unless tasks are separate."""
-    if not isinstance(job.task, SeparateSpec):
+    if not job.has_separate_tasks:
         if name:
             raise JobError("This run has no separate tasks. Remove --task.")
         return "", job.task
-    tasks = job.task.tasks
+    tasks = job.named_tasks
     name = name or (next(iter(tasks)) if len(tasks) == 1 else "")
     if name not in tasks:
         raise JobError(f"--task must be one of {', '.join(tasks)}, but it is {name or 'missing'}.")

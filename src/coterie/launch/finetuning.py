@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.named_code import needs_caller
 from coterie.config.overrides import with_overrides
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.launch.display.output import WriteOutput, warn_if_newer_run
@@ -21,7 +22,6 @@ from coterie.launch.evaluation.closing import Closing, closing_report
 from coterie.launch.jobs import earlier_run
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
-from coterie.llm.post_training.caller_functions import needs_caller
 from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.log import events

@@ -22,7 +22,6 @@ from coterie.config.federation import Federation
 from coterie.config.job import Job, parse_job
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.support import unsupported
-from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
 from coterie.former_modules import stored_path
 from coterie.launch.options import check_names
@@ -235,7 +234,7 @@ def _build_setups(
         )
         for task in tasks
     }
-    if not isinstance(job.task, SeparateSpec):
+    if not job.has_separate_tasks:
         check_stop_conditions(job.until, job.task, setups[tasks[0].name].task)
     return setups
 

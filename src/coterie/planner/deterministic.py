@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from coterie.config.job import Job
 from coterie.config.support import unsupported
-from coterie.config.task_specs import MultiSpec
 from coterie.errors import JobError, StrategyError
 from coterie.planner.cost.goodput import predict
 from coterie.planner.listing import format_shares
@@ -40,7 +39,7 @@ def check_deterministic(strategy: Strategy) -> None:
 
 def check_owner_strategy(job: Job, strategy: Strategy) -> None:
     """Raise an error if a strategy cannot synchronise the heads of tasks that have owners."""
-    if not isinstance(job.task, MultiSpec) or job.task.place == "everywhere":
+    if not job.has_owners:
         return
     if strategy.is_timed:
         raise StrategyError(unsupported("timed/place"))

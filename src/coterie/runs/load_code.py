@@ -11,7 +11,7 @@ from coterie.config.fields import CallableRef
 from coterie.config.job import Job
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ReinforcementSpec
-from coterie.config.task_specs import AnySpec, SeparateSpec
+from coterie.config.task_specs import AnySpec
 from coterie.runs.checkpoints.best_weights import all_scores, best_file, event_fields
 
 
@@ -79,9 +79,9 @@ def _has_keras_names(weights: Path) -> bool:
 
 def _task_of(job: Job, weights: Path) -> tuple[str, AnySpec | None]:
     """Return the task that the weights belong to. Its name is "" unless tasks are separate."""
-    if not isinstance(job.task, SeparateSpec):
+    if not job.has_separate_tasks:
         return "", job.task
-    tasks = job.task.tasks
+    tasks = job.named_tasks
     task = {best_file(task): task for task in tasks}.get(weights.name, weights.parent.name)
     task = task if task in tasks else next(iter(tasks))
     return task, tasks[task]

@@ -49,7 +49,7 @@ def compare_with_baselines(
         else:
             last[model] = metrics_of(event)
             baselines[model] = event.get("baseline") or baselines.get(model, {})
-    tasks = job.task.tasks if isinstance(job.task, MultiSpec | SeparateSpec) else {"": job.task}
+    tasks = job.task.subtasks or {"": job.task}
     for task, spec in tasks.items():
         model, prefix = ("", f"{task}/") if isinstance(job.task, MultiSpec) else (task, "")
         stored = read_score(run / best_file(model))

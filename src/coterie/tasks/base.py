@@ -14,6 +14,8 @@ from coterie.types import Batch
 
 MAX_COSTS = 1_000_000  # The costs of more samples would not fit into one message.
 
+Weights = Mapping[str, Tensor]
+
 
 @runtime_checkable
 class Task(Protocol):
@@ -171,6 +173,14 @@ class RemarkingTask(IndexedTask, Protocol):
 
     def remarks(self, model: nn.Module) -> Sequence[str]:
         """Return the warnings so far. Their wording must be stable, so that each is shown once."""
+
+
+@runtime_checkable
+class ValidatingTask(NamedTask, Protocol):
+    """A task whose evaluation runs other code of the user than its loss does."""
+
+    def try_validation(self, model: nn.Module) -> None:
+        """Evaluate on a few samples before a run, and raise JobError if training would fail."""
 
 
 @runtime_checkable

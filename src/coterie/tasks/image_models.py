@@ -16,6 +16,8 @@ from coterie.data.pretrained.task_model import locate_pretrained
 from coterie.data.pretrained.whole_model import head_weights, load_model
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_internals import BatchNorm
+from coterie.runs.signature import Signature
+from coterie.tasks.base import Weights
 from coterie.tasks.building.references import instantiate, resolve
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.hub.model import with_classes
@@ -140,3 +142,10 @@ def _processed_size(processor: Mapping[str, Any]) -> list[int]:
 
 def _floats(values: float | Sequence[float]) -> list[float]:
     return [float(each) for each in (values if isinstance(values, Sequence) else [values])]
+
+
+def trained_model(
+    spec: ImagesSpec, root: str, weights: Weights, signature: Signature
+) -> tuple[nn.Module, Weights]:
+    """Build the model for the weights of a finished run, without loading pretrained ones."""
+    return build_image_model(spec, root, is_pretrained=False), weights

@@ -155,6 +155,8 @@ class ImageSet(BatchedDataset):
 class ImagesTask(Supervised):
     """Supervised learning on two `ImageSet`s."""
 
+    reads_images = True
+
     @property
     def examples_digest(self) -> str:
         """A digest of the training files' names, by which agents detect that they differ."""

@@ -11,11 +11,8 @@ from pathlib import Path
 from coterie.agents.files.models import ModelReceiver
 from coterie.config.data_names import DataNames, split_part
 from coterie.config.data_paths import data_paths
-from coterie.config.hub_specs import HubSpec
-from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
-from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import read_sources, write_sources
 from coterie.data.files.sources import DataSource
 from coterie.data.pretrained.model_files import SENDABLE_FILES, names_own_code
@@ -106,25 +103,14 @@ class BackupCopy:
         return moved, _describe_missing(moved, root, has_model=None not in model.values())
 
     def _copy_base_model(self) -> dict[str, Path | None]:
-        task = self._job.task
-        if isinstance(task, LanguageModelSpec):
-            key = "model"
-            name = task.model
-            revision = task.revision
-            runs_code = task.trust_remote_code
-        elif isinstance(task, ImagesSpec | TableSpec | HubSpec) and task.pretrained:
-            key = "pretrained"
-            name = task.pretrained
-            revision = task.revision
-            runs_code = False
-        else:
+        if (base := self._job.base_model) is None:
             return {}
-        if os.path.isdir(own := Path(self._job.root, os.path.expanduser(name))):
-            return {key: own}
-        source = self._models.find(name, revision, with_weights=True)
-        if source is None or (runs_code and names_own_code(source)):
-            return {key: None}
-        return {key: self._keep_model(name, revision, source)}
+        if os.path.isdir(own := Path(self._job.root, os.path.expanduser(base.name))):
+            return {base.key: own}
+        source = self._models.find(base.name, base.revision, with_weights=True)
+        if source is None or (base.may_run_code and names_own_code(source)):
+            return {base.key: None}
+        return {base.key: self._keep_model(base.name, base.revision, source)}
 
     def _copy_adapter(self) -> dict[str, Path | None]:
         task = self._job.task

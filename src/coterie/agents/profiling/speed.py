@@ -20,9 +20,7 @@ from coterie.agents.profiling.remembered import StepRecords, StepTimes, recall, 
 from coterie.agents.profiling.tensors import num_bytes, saved_bytes
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
-from coterie.tasks.fine_tuning import LanguageModel
-from coterie.tasks.hub.detection import ObjectDetection
-from coterie.tasks.images import ImagesTask
+from coterie.tasks.type_checks import is_language_model
 from coterie.training.learner import ModelLearner
 from coterie.training.sample_order import sample_order_of
 from coterie.transport.control.messages import ProbeSteps, StepProfile
@@ -212,7 +210,7 @@ class _Trial:
         """
         learner = self._learner
         task = self._learner.task
-        if not (self._effort.predicts and isinstance(task, LanguageModel)) or self._probe.cuts:
+        if not (self._effort.predicts and is_language_model(task)) or self._probe.cuts:
             return None
         if learner.setup.device != "cpu" or task.dtype != torch.float32:
             return None
@@ -354,9 +352,7 @@ def _is_small_batch_enough(learner: ModelLearner, warm_up_s: float, effort: Effo
     It does for steps that consist of micro-batches, and for images that each keep a CPU busy. The
     warm-up does not, because it can take twice as long as later passes.
     """
-    has_images = (
-        isinstance(learner.task, ImagesTask | ObjectDetection) and learner.setup.device == "cpu"
-    )
+    has_images = getattr(learner.task, "reads_images", False) and learner.setup.device == "cpu"
     return (has_images or learner.accumulating_task is not None) and warm_up_s > effort.max_sample_s
 
 

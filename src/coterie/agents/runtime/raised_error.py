@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from coterie.agents.profiling.speed import fitting_fraction
 from coterie.errors import CoterieError, TrainingError, UserCodeError, quoted
 from coterie.machine.compute.less_memory import SampleTooLarge
 from coterie.machine.compute.torch_device import empty_cache, free_bytes, is_out_of_memory
@@ -70,6 +69,8 @@ def with_fitting_batch(
     traceback.clear_frames(_raised_by(error).__traceback__)  # their variables hold the memory
     gc.collect()
     empty_cache()
+    from coterie.agents.profiling.speed import fitting_fraction
+
     fraction = fitting_fraction(learner, batch, free_bytes(learner.setup.device))
     return message.model_copy(update={"fitting_fraction": fraction})
 

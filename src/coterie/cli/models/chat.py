@@ -20,7 +20,6 @@ from coterie.cli.option_groups import MAX_NEW_TOKENS_FLAGS, SYSTEM_PROMPT_FLAGS,
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.errors import JobError
 from coterie.launch.inference.chat import MAX_TOKENS, ChatSettings, open_conversation
-from coterie.llm.responses.events import Event, Reasoning, Text
 from coterie.machine.dependencies.torch_import import rare_collections
 from coterie.monitor.error_lines import print_error
 from coterie.runs.log.event_log import WARNING_PREFIX
@@ -28,6 +27,7 @@ from coterie.runs.log.event_text import describe_version, printable
 
 if TYPE_CHECKING:
     from coterie.cli.output import WriteOutput
+    from coterie.llm.responses.events import Event
     from coterie.serving.models.conversation import Conversation
 
 CLEAR = "/clear"
@@ -222,6 +222,8 @@ class _Transcript:
     _is_in_thought: bool = False
 
     def add(self, event: Event) -> None:
+        from coterie.llm.responses.events import Reasoning, Text
+
         if isinstance(event, Reasoning):
             self.reasoning = self.reasoning + event.text
             self._is_in_thought = True

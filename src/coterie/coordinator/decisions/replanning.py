@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from coterie.config.support import unsupported
-from coterie.config.task_specs import MultiSpec
 from coterie.coordinator.decisions.guesses import guessed_agents, unsafe_guesses, withdraw_guesses
 from coterie.coordinator.decisions.measurements import (
     awaits_more_jumps,
@@ -211,9 +210,8 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
 def _needs_common_rounds(run: Run) -> bool:
     """Return whether the job's steps, epochs or task owners need synchronous rounds."""
     job = run.job
-    has_owners = isinstance(job.task, MultiSpec) and job.task.place != "everywhere"
     counts_in_common = "steps" in job.until or run.schedule_follows != "nothing"
-    return has_owners or counts_in_common or job.script is not None
+    return job.has_owners or counts_in_common or job.script is not None
 
 
 def plannable_world(run: Run, includes_home: bool = False) -> World:

@@ -6,7 +6,6 @@ import math
 from dataclasses import replace
 
 from coterie.config.support import unsupported
-from coterie.config.task_specs import MultiSpec
 from coterie.coordinator.decisions.script_steps import (
     first_free_step,
     furthest_position,
@@ -37,7 +36,7 @@ def timed_refusal(run: Run) -> str:
             return unsupported("timed/script")
         if not kept_strategy(run) and (obstacle := _script_obstacle(run, barriers)):
             return f"This script cannot use `Timed`, because {obstacle}. Replace it with `Every`."
-    if isinstance(job.task, MultiSpec) and job.task.place != "everywhere":
+    if job.has_owners:
         return unsupported("timed/place")
     return next((unsupported(f"timed/{r.fixed_rounds}") for r in ready if r.fixed_rounds), "")
 

@@ -11,11 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from coterie.config.hub_specs import HubSpec
-from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
-from coterie.config.language_model import LanguageModelSpec
-from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import read_sources
 from coterie.data.pretrained.model_files import (
     cached_snapshot,
@@ -49,14 +45,11 @@ class ModelOffer:
     @classmethod
     def of(cls, job: Job) -> ModelOffer:
         """Offer the model of a built-in task, and any whose name is in the job or its code."""
-        task = job.task
         needed = []
-        if isinstance(task, LanguageModelSpec):
+        if base := job.base_model:
             # The agent first has to see whether the model really has code of its own.
-            is_whole = not task.trust_remote_code
-            needed = [ModelRequest(name=task.model, revision=task.revision, with_weights=is_whole)]
-        elif isinstance(task, ImagesSpec | TableSpec | HubSpec) and task.pretrained:
-            needed = [ModelRequest(name=task.pretrained, revision=task.revision)]
+            is_whole = not base.may_run_code
+            needed = [ModelRequest(name=base.name, revision=base.revision, with_weights=is_whole)]
         names = set(_strings(job.model_dump(include={"task", "script"})))
         for text in read_sources(job).values():
             with suppress(SyntaxError, ValueError):

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field, replace
 from coterie.config.data_paths import data_paths
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
-from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.user_code import check_shippable, read_sources
 from coterie.coordinator.files.models import ModelOffer
 from coterie.runs.log.event_text import printable
@@ -43,7 +42,7 @@ class RunOffer:
             code=read_sources(job),
             ships_code=job.agents.ship,
             models=ModelOffer.of(job),
-            shares_samples=bool(job.share_data) and not isinstance(job.task, ReinforcementSpec),
+            shares_samples=bool(job.share_data) and (job.task is None or job.task.has_datasets),
             samples_on_disk=KEPT_SAMPLES if job.keep_samples else TEMPORARY_SAMPLES,
             backup_on=job.backup_on,
             backup_data=data_paths(job) if job.backup_on and job.share_data else {},

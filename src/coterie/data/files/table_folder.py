@@ -12,7 +12,6 @@ from urllib.parse import unquote
 
 from coterie.data.files.data_file import PARQUET, DataFile
 from coterie.data.samples.images import IMAGES, visible_files
-from coterie.data.tables.csv_parts import join_csv_parts
 from coterie.errors import JobError
 
 NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
@@ -79,6 +78,8 @@ class TableFolder(DataFile):
         """Return CSV parts as one CSV file in UTF-8, and Parquet parts one after the other."""
         if self.suffix == PARQUET:
             return b"".join(part.read_bytes() for part in self.files())
+        from coterie.data.tables.csv_parts import join_csv_parts
+
         return join_csv_parts(self.files()).encode()
 
 

@@ -17,11 +17,12 @@ from typing import TypeVar, cast
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.run_names import BASE_FILES_FOLDER
+from coterie.config.task_section import PretrainedSpec, TaskSection
 from coterie.data.pretrained.base_model import find_folder, is_digest
 from coterie.data.pretrained.file_digests import file_digest
 from coterie.data.pretrained.model_files import CONFIG_FILE, cached_snapshot, small_files
 from coterie.data.pretrained.prefetch import prefetch
-from coterie.data.pretrained.task_model import PretrainedSpec, locate_pretrained
+from coterie.data.pretrained.task_model import locate_pretrained
 from coterie.errors import JobError
 from coterie.machine.files.atomic_file import atomic_write
 
@@ -29,11 +30,11 @@ Spec = TypeVar("Spec")
 GENERATION_FILE = "generation_config.json"
 
 
-def base_name(spec: object) -> str | None:
+def base_name(spec: TaskSection | None) -> str | None:
     """Return the Hub ID or folder of a task's base model, if it has one."""
-    if isinstance(spec, LanguageModelSpec):
-        return spec.model
-    return spec.pretrained if isinstance(spec, PretrainedSpec) else None
+    if spec is None or spec.base_model is None:
+        return None
+    return spec.base_model.name
 
 
 def stored_base_files(run: Path) -> Path | None:
@@ -74,13 +75,13 @@ def with_stored_base(spec: Spec, run: Path) -> Spec:
     return cast(Spec, spec.model_copy(update={"pretrained": str(stored), "revision": None}))
 
 
-def check_base_files(spec: object, root: str, run: Path) -> None:
+def check_base_files(spec: TaskSection | None, root: str, run: Path) -> None:
     """Raise JobError if a local base model's configuration or tokenizer has changed."""
-    name = base_name(spec)
-    if not (name and (stored := stored_base_files(run))):
+    base = spec.base_model if spec else None
+    if not (base and (stored := stored_base_files(run))):
         return
     # A commit pins the files on the Hub, and loading a missing folder reports it.
-    if (folder := find_folder(name, root, getattr(spec, "revision", None))) is None:
+    if (folder := find_folder(base.name, root, base.revision)) is None:
         return
     before, now = _digests(stored), _digests(folder)
     if changed := sorted(file for file in before | now if before.get(file) != now.get(file)):

@@ -8,10 +8,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from coterie.config.hub_specs import HubSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.installed import require_package
-from coterie.config.table_spec import TableSpec
+from coterie.config.task_section import PretrainedSpec
 from coterie.data.pretrained.base_model import (
     PINNED,
     check_same_revision,
@@ -25,8 +24,6 @@ from coterie.data.pretrained.base_model import (
 from coterie.data.pretrained.model_files import weight_files
 from coterie.data.pretrained.prefetch import prefetch
 from coterie.errors import JobError
-
-PretrainedSpec = TableSpec | ImagesSpec | HubSpec
 
 
 def locate_pretrained(spec: PretrainedSpec, root: str | Path, with_weights: bool = False) -> str:

@@ -14,6 +14,7 @@ from typing import Any
 
 from coterie.config.chat_options import DATA_VERSION
 from coterie.config.language_model import OBJECTIVES, LanguageModelSpec
+from coterie.config.named_code import needs_caller
 from coterie.config.post_training import OnlineSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.config.validation import validate
@@ -24,7 +25,6 @@ from coterie.launch.evaluation.objectives import Measured, Objective
 from coterie.launch.inference.settings import ModelSettings
 from coterie.llm.chat.template_options import bind_options, check_options, describe
 from coterie.llm.models.model import load_base_tokenizer
-from coterie.llm.post_training.caller_functions import needs_caller
 from coterie.llm.post_training.pair_forms import pair_headers
 from coterie.llm.post_training.user_functions import UserFunctions
 from coterie.llm.post_training.user_process import RewardError

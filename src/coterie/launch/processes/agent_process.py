@@ -45,7 +45,6 @@ from coterie.config.data_paths import paths_outside_root
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job, load_job, parse_job
 from coterie.config.knowledge import KnowledgeSettings
-from coterie.config.task_specs import SeparateSpec
 from coterie.config.user_code import check_same_code, remove_sources, write_sources
 from coterie.coordinator.state.back_off import BackOff
 from coterie.engines.ray.node_workspace import node_location, observe_on_node
@@ -344,7 +343,7 @@ def _run_job(
             if joined.may_retry:
                 context = replace(context, retry=joined.relauncher.retry)
             return _run_script(context, joined.relauncher), False
-        if isinstance(job.task, SeparateSpec):
+        if job.has_separate_tasks:
             return _checked_end(client, run_separate_agent(job, hello, transports, execute)), False
         worker = _make_worker(learner or _build_learner(job), hello, files, sender, client)
     except (AgentFailed, AgentRefused):

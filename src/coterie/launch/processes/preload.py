@@ -9,6 +9,7 @@ import random
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import get_args
 
 from coterie.machine.processes.fork_server import serve
 
@@ -55,6 +56,7 @@ def leading_imports(source: str | bytes) -> Iterator[str]:
 def preload(workload: str, source: Path | str, *overrides: str) -> str:
     """Import what the agents need, and return why they must not be forked, or ""."""
     from coterie.config.job import load_job
+    from coterie.config.task_specs import AnySpec
     from coterie.launch.start.early_imports import import_workload, workload_of
     from coterie.machine.compute.devices import may_use_gpu
     from coterie.machine.dependencies.torch_internals import defer_compiler
@@ -62,6 +64,10 @@ def preload(workload: str, source: Path | str, *overrides: str) -> str:
     defer_compiler()
     for module in AGENT_MODULES:
         importlib.import_module(module)
+    if workload != "script":  # The server may have started before the job's kind was known.
+        from coterie.tasks.building.kinds import import_kinds
+
+        import_kinds(get_args(AnySpec))
     if may_use_gpu():  # Other libraries may query the GPUs, of which each agent gets its own.
         return ""
     if workload == "job_file":

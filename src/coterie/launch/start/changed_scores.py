@@ -13,14 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.fields import CallableRef, JobSection
-from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
-from coterie.config.images_spec import ImagesSpec
+from coterie.config.hub_specs import DetectionSpec
 from coterie.config.job import Job, parse_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ALGORITHMS
-from coterie.config.table_spec import TableSpec
-from coterie.config.task_specs import PrototypesSpec, SeparateSpec
+from coterie.config.task_section import TaskSection
+from coterie.config.task_specs import PrototypesSpec
 from coterie.config.user_code import digests, read_modules
 from coterie.data.files.sources import DataSource
 from coterie.errors import JobError
@@ -111,14 +110,14 @@ def _can_stay(job: Job, name: str, setup: Any, best: Path) -> bool:
 
     from coterie.machine.compute.torch_device import best_device, fork_random_state
     from coterie.tasks.building.kinds import from_spec
-    from coterie.tasks.collecting import score_model
-    from coterie.tasks.reinforcement.base import ReinforcementTask, close_environments
+    from coterie.tasks.collecting import close_environments, score_model
+    from coterie.tasks.reinforcement.base import ReinforcementTask
     from coterie.training.policy_evaluator import NUM_EPISODES, repeat_evaluation
     from coterie.training.random_state import initial_seed
 
     with suppress(Exception), fork_random_state():  # Training reports errors of the user's code.
         if score := read_score(best):
-            spec: Any = job.task.tasks[name] if isinstance(job.task, SeparateSpec) else job.task
+            spec = job.named_tasks[name]
             with initial_seed(job.seed):
                 task = setup.task if setup else from_spec(job.name, spec, job.root)
             with initial_seed(job.seed):
@@ -144,8 +143,8 @@ def _can_stay(job: Job, name: str, setup: Any, best: Path) -> bool:
 def _inputs_by_task(job: Job) -> dict[str, Any]:
     if isinstance(job.task, LanguageModelSpec):
         return {"inputs": score_inputs(job.task, Path(job.root))}
-    tasks = job.task.tasks if isinstance(job.task, SeparateSpec) else {"": job.task}
-    return {f"inputs{n}": _digests(dict(_settings(t, "", job))) for n, t in tasks.items() if t}
+    tasks = job.named_tasks
+    return {f"inputs{name}": _digests(dict(_settings(tasks[name], "", job))) for name in tasks}
 
 
 def _settings(value: Any, key: str, job: Job) -> Iterator[tuple[str, Any]]:
@@ -164,10 +163,11 @@ def _settings(value: Any, key: str, job: Job) -> Iterator[tuple[str, Any]]:
     elif isinstance(value, JobSection | dict):
         skipped = set(UNSCORED_KEYS if isinstance(value, JobSection) else ())
         skipped -= {"train"} if isinstance(value, PrototypesSpec) else set()
-        if isinstance(value, TableSpec | ImagesSpec | Seq2SeqSpec | DetectionSpec):
+        if isinstance(value, TaskSection) and value.data_paths:
             skipped.add("test")  # The same data may have moved.
+            keys = dict(value)
             with suppress(JobError, OSError):  # The run reports files that cannot be read.
-                data = DataSource.of(value.test or value.train, job.root)
+                data = DataSource.of(keys.get("test") or keys["train"], job.root)
                 if isinstance(value, DetectionSpec):
                     data = DataSource.of(value.test_annotations or value.annotations, data.path)
                 yield "the test data", _content(data)

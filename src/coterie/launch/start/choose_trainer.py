@@ -17,15 +17,15 @@ from coterie.config.job import Job, Script, load_job, parse_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import check_named_code
 from coterie.config.overrides import with_overrides
-from coterie.config.reinforcement_specs import SPACE_VERSION, ReinforcementSpec
+from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.run_names import script_run_name
 from coterie.config.support import unsupported
-from coterie.config.task_specs import BALANCE_VERSION, MultiSpec, SeparateSpec
-from coterie.data.pretrained.base_files import base_name, check_base_files, store_base_files
+from coterie.config.task_section import PretrainedSpec
+from coterie.config.task_specs import MultiSpec
+from coterie.data.pretrained.base_files import check_base_files, store_base_files
 from coterie.data.pretrained.base_model import pinned, with_pinned_teacher
-from coterie.data.pretrained.task_model import PretrainedSpec, pinned_pretrained
+from coterie.data.pretrained.task_model import pinned_pretrained
 from coterie.engines.processes.local_processes import local_agent_names
-from coterie.engines.ray.cluster_probe import resolve_ray_job
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.launch.result import RunResult
 from coterie.launch.split.split_choice import is_split
@@ -39,8 +39,6 @@ from coterie.machine.compute.memory_limit import limit_environment
 from coterie.machine.console.terminal import outliving_terminal
 from coterie.machine.dependencies.torch_import import import_torch, reuse_freed_memory
 from coterie.machine.host.keep_awake import keep_awake
-from coterie.planner.deterministic import check_deterministic
-from coterie.planner.exact import check_exact
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.manifest import read_meta
 from coterie.runs.folder.backup_job import portable_job
@@ -106,7 +104,7 @@ def launch(
         stop_fork_server()
         import_torch()
         run_single = partial(_run_single_device, on_built=on_built)
-        train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else run_single
+        train = _run_separate_tasks if job.has_separate_tasks else run_single
         limit = limit_environment(job.agents.memory)
         with _with_variables(limit), RunRecorder(run_folder, job, show) as run:
             return RunResult(run_folder, *train(job, run, resume_point, setups))
@@ -124,8 +122,7 @@ def check_launch(job: Job, resume: Path | None) -> tuple[Job, ResumePoint | None
     check_installed(job)
     resume_point = find_resume_point(job, resume)
     checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
-    job = pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
-    job = _pin_split(_pin_balance_version(job, checkpoint_folder), checkpoint_folder)
+    job = pin_base_model(pin_versions(job, checkpoint_folder), checkpoint_folder)
     job = pin_script_mode(job, _resumed_meta(resume, checkpoint_folder))
     return job, resume_point, is_split(job, checkpoint_folder)
 
@@ -220,11 +217,7 @@ def _resolve_auto_values(job: Job) -> Job:
         script = Script.from_path(Path(job.root, job.script.path), job.script.args)
         job = job.model_copy(update={"script": script})
     if job.strategy != "auto":
-        strategy = parse(job.strategy)
-        if job.deterministic:
-            check_deterministic(strategy)
-        if job.exact:
-            check_exact(strategy)
+        _check_strategy(job)
     if job.script is not None and (job.batch != 1 or job.agents.spares):
         raise JobError(unsupported("script/batch" if job.batch != 1 else "script/agents.spares"))
     has_timeout = "join_timeout_s" in job.agents.model_fields_set
@@ -232,6 +225,8 @@ def _resolve_auto_values(job: Job) -> Job:
         agents = job.agents.model_copy(update={"join_timeout_s": MODEL_LOAD_TIMEOUT_S})
         job = job.model_copy(update={"agents": agents})
     if job.engine.kind == "ray":
+        from coterie.engines.ray.cluster_probe import resolve_ray_job
+
         _ray_variables(job)  # A missing one is reported before the cluster is contacted.
         return resolve_ray_job(job)
     num_local = max(1, len(visible_gpus())) if job.agents.local == "auto" else job.agents.local
@@ -246,6 +241,18 @@ def _resolve_auto_values(job: Job) -> Job:
             "Name one of these."
         )
     return resolved
+
+
+def _check_strategy(job: Job) -> None:
+    """Refuse an invalid strategy, or one that is not as deterministic or exact as the job asks."""
+    from coterie.planner.deterministic import check_deterministic
+    from coterie.planner.exact import check_exact
+
+    strategy = parse(job.strategy)
+    if job.deterministic:
+        check_deterministic(strategy)
+    if job.exact:
+        check_exact(strategy)
 
 
 def _run_single_device(
@@ -302,44 +309,26 @@ def _run_separate_tasks(
     return train_separate_tasks(job, run, local_agent_names(job), setups, resume_point)
 
 
-def _pin_balance_version(job: Job, checkpoint_folder: Path | None) -> Job:
-    """Give a multi-task job the checkpoint's `balance_version`, or else the newest."""
-    if not isinstance(job.task, MultiSpec):
-        return job
-    version = job.task.balance_version or BALANCE_VERSION
-    if checkpoint_folder is not None:
-        meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1]
-        version = (meta.get("job", {}).get("task") or {}).get("balance_version", 1)
-    if job.task.balance_version not in (None, version):
-        raise JobError(
-            f"This run was trained with `balance_version` {version}, which decides the samples of "
-            "an epoch. Remove that key from the job, or start a new run."
-        )
-    return job.model_copy(update={"task": job.task.model_copy(update={"balance_version": version})})
+def _stored_task(checkpoint_folder: Path | None) -> Mapping[str, Any] | None:
+    """Return the `task` section in the checkpoint that is resumed, or None for a new run."""
+    if checkpoint_folder is None:
+        return None
+    meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1]
+    return meta.get("job", {}).get("task") or {}
 
 
-def _pin_split(job: Job, checkpoint_folder: Path | None) -> Job:
-    """Give a job of separate tasks the split of its checkpoint, or else the default one."""
-    if not isinstance(job.task, SeparateSpec):
+def pin_versions(job: Job, checkpoint_folder: Path | None) -> Job:
+    """Give a job's task the checkpoint's versions of its rules, or else the newest."""
+    if job.task is None:
         return job
-    split = job.task.split or "distinct"
-    if checkpoint_folder is not None:
-        meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1]
-        split = (meta.get("job", {}).get("task") or {}).get("split", "random")
-    if job.task.split not in (None, split):
-        raise JobError(
-            f"This run was trained with the split `{split}`, which decides the held-out samples. "
-            "Remove `task.split` from the job, or start a new run."
-        )
-    return job.model_copy(update={"task": job.task.model_copy(update={"split": split})})
+    return job.model_copy(update={"task": job.task.pinned(_stored_task(checkpoint_folder))})
 
 
 def pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
     """Give a job the exact revision of its base model, or that of the checkpoint."""
-    if not base_name(job.task):
+    if job.base_model is None:
         return job
-    meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
-    resumed = meta.get("job", {}).get("task")
+    resumed = _stored_task(checkpoint_folder)
     spec: PretrainedSpec | LanguageModelSpec
     if isinstance(job.task, PretrainedSpec):
         spec = pinned_pretrained(job.task, job.root, resumed)
@@ -384,38 +373,11 @@ def _pinned_language_model(job: Job, resumed: Mapping[str, Any] | None) -> Langu
     return spec
 
 
-def pin_space_versions(job: Job, checkpoint_folder: Path | None) -> Job:
-    """Give each policy a `space_version`: the checkpoint's, or else the newest."""
-    specs = job.task.tasks if isinstance(job.task, SeparateSpec) else {"": job.task}
-    policies = {name: spec for name, spec in specs.items() if isinstance(spec, ReinforcementSpec)}
-    if not policies:
-        return job
-    meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
-    stored = meta.get("job", {}).get("task") or {}
-    for name, spec in policies.items():
-        policies[name] = _pinned(spec, stored.get("tasks", {}).get(name) if name else stored)
-    if isinstance(job.task, SeparateSpec):
-        task = job.task.model_copy(update={"tasks": {**specs, **policies}})
-        return job.model_copy(update={"task": task})
-    return job.model_copy(update={"task": policies[""]})
-
-
-def _pinned(spec: ReinforcementSpec, stored: Mapping[str, Any] | None) -> ReinforcementSpec:
-    asked = spec.space_version or spec.algorithm.kwargs.get("space_version")
-    version = (stored.get("space_version") or 1) if stored else asked or SPACE_VERSION
-    if asked not in (None, version):
-        raise JobError(
-            f"This run was trained with space_version {version} and cannot be resumed with "
-            f"{asked}. Remove `space_version` from the job, or start a new run."
-        )
-    return spec.model_copy(update={"space_version": version})
-
-
 def with_space_versions(setups: Setups, job: Job) -> dict[str, LearnerSetup]:
     """Update setups that were built before the job's versions were pinned."""
     changed = dict(setups)
     for name, setup in setups.items():
-        spec = job.task.tasks[name] if isinstance(job.task, SeparateSpec) else job.task
+        spec = job.named_tasks.get(name, job.task)
         task = cast("Any", setup.task)
         if isinstance(spec, ReinforcementSpec) and spec.space_version != task.space_version:
             changed[name] = replace(setup, task=replace(task, space_version=spec.space_version))

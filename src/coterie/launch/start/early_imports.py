@@ -26,7 +26,12 @@ SPLIT_COMMAND = module_command("coterie.launch.split.split_process")
 PRETRAINED_NAMES = ("transformers:AutoTokenizer", "transformers:PreTrainedModel")
 WORKLOAD_NAMES = {
     "pretrained": PRETRAINED_NAMES,
-    "language_model": ("transformers:AutoModelForCausalLM", *PRETRAINED_NAMES, "peft:"),
+    "language_model": (
+        "coterie.tasks.fine_tuning:",
+        "transformers:AutoModelForCausalLM",
+        *PRETRAINED_NAMES,
+        "peft:",
+    ),
 }
 
 _NUM_LOCAL = re.compile(r"\b(?:agents|local)[:=] *(\d+)")
@@ -95,7 +100,7 @@ def workload_of(job: Job) -> tuple[Workload, Path | str]:
     own = [name for name in modules if name.partition(".")[0] not in ("torch", "coterie")]
     if isinstance(job.task, LanguageModelSpec) and not own:
         return "language_model", ""
-    if getattr(job.task, "pretrained", None) and not own:
+    if job.base_model and not own:
         return "pretrained", ""
     # Of several modules, any one might prepare the environment for the imports of the others.
     return "task", Path(job.root, f"{own[0]}.py") if len(own) == 1 else ""

@@ -61,11 +61,6 @@ def offering(rewards: Any, tools: Any = None) -> Iterator[tuple[list[str], list[
         _OFFERED.reset(token)
 
 
-def needs_caller(names: Iterable[str]) -> bool:
-    """Return whether any of these rewards and tools exists only in the program that passed it."""
-    return any(name.startswith(f"{THIS_PROCESS}:") for name in names)
-
-
 def offered(name: str) -> Callable[..., Any]:
     """Return the function `this.process:NAME`, or raise JobError if this process lacks it."""
     if (found := _OFFERED.get({}).get(name)) is not None:

@@ -18,10 +18,10 @@ from types import ModuleType, SimpleNamespace
 from typing import Any, get_type_hints
 from weakref import WeakSet
 
-from coterie.config.named_code import import_failure_text, missing_name_text
+from coterie.config.named_code import import_failure_text, missing_name_text, needs_caller
 from coterie.errors import JobError, quoted
 from coterie.llm.post_training.built_in_rewards import built_in, is_built_in
-from coterie.llm.post_training.caller_functions import needs_caller, offered
+from coterie.llm.post_training.caller_functions import offered
 from coterie.llm.post_training.user_calls import CallRunner, Outcome
 from coterie.machine.processes.signals import Overdue
 from coterie.tracebacks import describe_error

@@ -10,9 +10,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from coterie.config.named_code import needs_caller
 from coterie.config.post_training import CUT_OFF, REWARD, SKIPPED, GrpoSpec, OnlineSpec
 from coterie.llm.post_training.built_in_rewards import is_built_in
-from coterie.llm.post_training.caller_functions import needs_caller, numbered
+from coterie.llm.post_training.caller_functions import numbered
 from coterie.llm.post_training.episodes import Episode
 from coterie.llm.post_training.user_process import UserChannel, UserProcess, channel_to_caller
 

@@ -7,7 +7,7 @@ import re
 from coterie.config.best_metric import BestMetric, best_metric_of, highest_loss_warning
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
-from coterie.config.task_specs import NEGATIVE_LOSS, TEST_LOSS, SeparateSpec
+from coterie.config.task_specs import NEGATIVE_LOSS, TEST_LOSS
 from coterie.errors import JobError
 from coterie.pool.sweeps.space import Axis, Space
 
@@ -22,7 +22,7 @@ LOSS_KEYS = re.compile(r"task\.(loss|weight|balance|dpo|tasks\.[^.]+\.(loss|weig
 
 def ranking_metric(job: Job) -> BestMetric:
     """Return the metric that selects each trial's best weights, and ranks the trials."""
-    if isinstance(job.task, SeparateSpec):
+    if job.has_separate_tasks:
         raise JobError("Separate tasks have no single score to rank. Sweep one task at a time.")
     if job.task is None and job.best is None:
         raise JobError(

@@ -11,12 +11,8 @@ from typing import Annotated, Any, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from coterie.config.hub_specs import HubSpec
-from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job, dump_job, load_job
 from coterie.config.run_names import BASE_FILES_FOLDER
-from coterie.config.table_spec import TableSpec
-from coterie.config.task_specs import SeparateSpec
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import CheckpointError, CoterieError, JobError
 from coterie.machine.files.atomic_file import atomic_write
@@ -30,26 +26,6 @@ from coterie.runs.log.event_log import FREQUENT_KINDS, WARNING_PREFIX, StoredEve
 
 Count = Annotated[int, Field(ge=0)]
 Epoch = Annotated[str, Field(pattern=r"^[0-9]{1,18}$")]
-
-# The keys of a built-in task that give the model's inputs and outputs their meaning.
-PREPROCESSING_KEYS = {
-    "label",
-    "text",
-    "label_mean",
-    "label_std",
-    "label_missing",
-    "missing",
-    "data_version",
-    "classes",
-    "columns",
-    "size",
-    "channels",
-    "mean",
-    "std",
-    "split",  # Another split would evaluate on rows that were trained on.
-    "split_column",
-    "forecast",
-}
 
 
 class RunRefused(CoterieError):
@@ -71,7 +47,7 @@ def find_resume_point(job: Job, resume: Path | None) -> ResumePoint | None:
     if resumes_without_checkpoint(resume):
         return None
     saved, skipped_warning = checkpoint.load_resumable(resume, reads_files=False)
-    check_run_meta(saved, is_separate=isinstance(job.task, SeparateSpec))
+    check_run_meta(saved, is_separate=job.has_separate_tasks)
     if skipped_warning:
         print(f"{WARNING_PREFIX}{skipped_warning}", file=sys.stderr)
     if run_folder := _folder_of_run(resume):
@@ -113,14 +89,15 @@ def _warn_of_ignored_changes(job: Job, previous_job_file: Path) -> None:
 
 def _check_same_preprocessing(job: Job, previous_job_file: Path) -> None:
     """Refuse a change under which the run's existing weights would give wrong predictions."""
-    if not isinstance(job.task, TableSpec | ImagesSpec | HubSpec):
+    if job.task is None or not job.task.preprocessing_keys:
         return
     try:
         previous = type(job.task).model_validate(read_mapping(previous_job_file, "job").get("task"))
     except (JobError, ValidationError):
         return
+    keys = set(job.task.preprocessing_keys)
     before, after = (
-        spec.model_dump(include=PREPROCESSING_KEYS, exclude={"columns": {"__all__": {"other"}}})
+        spec.model_dump(include=keys, exclude={"columns": {"__all__": {"other"}}})
         for spec in (previous, job.task)
     )
     changed = [key for key in {**after, **before} if after.get(key) != before.get(key)]

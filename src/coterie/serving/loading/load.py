@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import pkgutil
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -15,19 +16,11 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from coterie.config.fields import CallableRef
-from coterie.config.hub_specs import HubSpec
-from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ReinforcementSpec
-from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import (
     AnySpec,
-    ClustersSpec,
-    ContrastiveSpec,
-    LightningSpec,
-    MultiSpec,
-    SeparateSpec,
 )
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
@@ -49,16 +42,12 @@ from coterie.serving.loading.pretrained import load_pretrained, open_adapter
 from coterie.serving.loading.source import Source
 from coterie.serving.models.huggingface import tokenizer_name
 from coterie.serving.models.policy import add_actions, remove_actions, serve_actions
-from coterie.tasks.building.kinds import model_source, reinforcement_task
-from coterie.tasks.building.references import instantiate
-from coterie.tasks.building.table_task import build_model
+from coterie.tasks.base import Weights
+from coterie.tasks.building.dataset_task import model_source
+from coterie.tasks.building.reinforcement_task import reinforcement_task
 from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.forecasting import MODEL_WEIGHT, CombinedForecaster
-from coterie.tasks.hub.model import build_hub_model
-from coterie.tasks.image_models import build_image_model
-from coterie.tasks.lightning.task import set_up_module
-from coterie.tasks.multi_task.network import MultiTaskNet
 from coterie.tasks.reinforcement.actor_critic import ActorCritic
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.episodes import SAMPLED
@@ -66,7 +55,6 @@ from coterie.tasks.unstored_weights import check_unstored
 from coterie.training.random_state import initial_seed
 from coterie.training.serialization import find_difference
 
-Weights = Mapping[str, Tensor]
 Entry = TypeVar("Entry")
 # Added by DataParallel, compile and trainers.
 WRAPPER_PREFIXES = ("module.", COMPILED_PREFIX, "model.")
@@ -103,36 +91,11 @@ def seeded_as_trained(source: Source, spec: AnySpec | None = None) -> Iterator[N
 def build_from_job(source: Source, weights: Weights, signature: Signature) -> nn.Module:
     """Build the model that a job describes, and load the trained weights into it."""
     spec = source.spec
-    root = source.root
     assert spec is not None
+    assert spec.model_builder is not None
+    build = pkgutil.resolve_name(spec.model_builder)
     with seeded_as_trained(source, spec):
-        match spec:
-            case SeparateSpec():
-                raise JobError("This run has several separate tasks. Name one of them as RUN/TASK.")
-            case MultiSpec():
-                network = {n: v for n, v in weights.items() if not n.startswith("balance.")}
-                return load_weights(_build_network(spec, root, weights), network)
-            case HubSpec():
-                return load_weights(build_hub_model(spec, root, weights), weights)
-            case ImagesSpec():
-                return load_weights(build_image_model(spec, root, is_pretrained=False), weights)
-            case TableSpec():
-                return load_weights(build_model(spec, root, is_pretrained=False), weights)
-            case ClustersSpec():
-                samples = _stand_in_samples(weights, signature)
-                return load_weights(instantiate(spec.model, root, samples), weights)
-            case ContrastiveSpec():
-                encoder = {
-                    name.removeprefix("encoder."): values
-                    for name, values in weights.items()
-                    if name.startswith("encoder.")
-                }
-                return load_weights(built("model", model_source(spec.model, root)), encoder)
-        assert isinstance(spec.model, CallableRef)  # `load_trained` builds the other models
-        module = built("model", model_source(spec.model, root))
-        if isinstance(spec, LightningSpec) and find_difference(module.state_dict(), weights):
-            set_up_module(module)  # Some modules create their layers only in `setup`.
-        return load_weights(module, weights)
+        return load_weights(*build(spec, source.root, weights, signature))
 
 
 def load_weights(module: nn.Module, weights: Weights) -> nn.Module:
@@ -156,25 +119,6 @@ def fitting_weights(module: nn.Module, weights: Weights) -> Weights:
             "as module:callable."
         )
     return found
-
-
-def _build_network(spec: MultiSpec, root: str, weights: Weights) -> nn.Module:
-    """Build the trunk and the trained heads. Tasks without data have no trained head."""
-    trunk = built("trunk", model_source(spec.trunk, root))
-    heads = {}
-    for name, task in spec.tasks.items():
-        head = built(f"model of {name}", model_source(task.model, root))
-        if all(f"heads.{name}.{key}" in weights for key in head.state_dict()):
-            heads[name] = head
-    return MultiTaskNet(trunk, heads, {})
-
-
-def _stand_in_samples(weights: Weights, signature: Signature) -> Tensor:
-    """Return random samples from which a clustering model can be built for loading."""
-    tables = [values for values in weights.values() if values.dim() == 2]
-    shape = signature.inputs[0].shape if signature.inputs else tables[0].shape[1:]
-    num_clusters = max((len(values) for values in weights.values() if values.dim()), default=1)
-    return torch.randn(num_clusters + 1, *shape)
 
 
 def _with_shared(weights: Weights, own_state: Weights) -> Weights:
@@ -294,7 +238,7 @@ def load_trained(
         remove_actions(module)  # an earlier `load` may have filled the same module
     elif isinstance(source.spec, LanguageModelSpec):
         module = build_language_model(source, weights, usable_device(device))
-    elif source.spec is None or _is_anonymous(source.spec):
+    elif source.spec is None or source.spec.model_builder is None or _is_anonymous(source.spec):
         raise JobError(
             f"It is not known which model the weights in {source.path} belong to. Name the "
             "function or class that builds it, with model=... or --model module:callable."

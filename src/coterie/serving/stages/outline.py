@@ -31,7 +31,7 @@ from coterie.serving.loading.open import describe_model
 from coterie.serving.loading.source import Source
 from coterie.serving.models.torch_model import TorchModel, name_outputs
 from coterie.stages.transfer import Files
-from coterie.tasks.building.kinds import model_source
+from coterie.tasks.building.dataset_task import model_source
 from coterie.tasks.building.table_task import build_model
 from coterie.tasks.datasets.data_signature import INPUT
 from coterie.tasks.datasets.samples import built

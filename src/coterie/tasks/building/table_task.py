@@ -34,7 +34,8 @@ from coterie.data.tables.csv_table import CsvTable
 from coterie.data.tables.records import read_records
 from coterie.errors import JobError
 from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY, TRIVIAL_RMSE
-from coterie.tasks.base import MAX_COSTS
+from coterie.runs.signature import Signature
+from coterie.tasks.base import MAX_COSTS, Weights
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.forecasting import (
@@ -305,3 +306,10 @@ def _named(spec: TableSpec, inputs: Tensor, targets: Tensor) -> TensorDataset:
     dataset = TensorDataset(inputs, targets)
     vars(dataset).update(columns=spec.column_names, classes=spec.classes)  # for the signature
     return dataset
+
+
+def trained_model(
+    spec: TableSpec, root: str, weights: Weights, signature: Signature
+) -> tuple[nn.Module, Weights]:
+    """Build the model for the weights of a finished run, without loading pretrained ones."""
+    return build_model(spec, root, is_pretrained=False), weights

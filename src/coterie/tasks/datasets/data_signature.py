@@ -17,16 +17,10 @@ from coterie.machine.compute.torch_device import fork_random_state
 from coterie.machine.dependencies.torch_modules import base_model
 from coterie.runs.signature import MAX_NAME_CHARS, MAX_NAMES, InputTensor, Signature
 from coterie.tasks.base import IndexedTask
-from coterie.tasks.fine_tuning import LanguageModel
-from coterie.tasks.hub.base import HubTraining
 from coterie.tasks.huggingface import LABELS
-from coterie.tasks.multi_task.task import MultiTask
 from coterie.tasks.outputs import ANSWER_SPAN
-from coterie.tasks.post_training import PostTrainingData
-from coterie.tasks.reinforcement.base import ReinforcementTask
-from coterie.tasks.sharing.datasets import RemoteSamples
+from coterie.tasks.type_checks import is_multi_task, is_reinforcement, is_remote
 from coterie.tasks.unstored_weights import pin_unstored
-from coterie.tasks.unsupervised.contrastive import Contrastive
 
 NUM_SAMPLES = 3  # samples that are compared to find variable sizes
 NUM_IMAGES = 16  # images whose modes are compared
@@ -47,7 +41,7 @@ DATATYPES = {
 
 def pin_model(task: IndexedTask, model: nn.Module) -> dict[str, Any]:
     """Return the fields of a signature that identify what the user's code has to load again."""
-    if isinstance(task, LanguageModel | HubTraining):
+    if _stated_signature(task) is not None:  # Its job pins the base model.
         return {}
     name = getattr(getattr(base_model(model), "config", None), "name_or_path", None)
     files = processor_digests(name) if name and isinstance(name, str) else {}
@@ -62,10 +56,8 @@ def describe_data(task: IndexedTask) -> Signature:
     >>> describe_data(Supervised("eye", torch.nn.Linear(2, 2), pairs, pairs)).inputs
     (InputTensor(name='input', datatype='FP32', shape=(2,)),)
     """
-    if isinstance(task, LanguageModel | PostTrainingData):
-        return task.signature
-    if isinstance(task, HubTraining):  # The model's own processor describes its inputs.
-        return Signature()
+    if (stated := _stated_signature(task)) is not None:
+        return stated
     datasets = [*datasets_of(task, "train"), *datasets_of(task, "test")]
     inputs: tuple[InputTensor, ...] = ()
     raw: dict[str, Any] = {}
@@ -78,6 +70,12 @@ def describe_data(task: IndexedTask) -> Signature:
         columns=_first_names(datasets, _column_names),
         **raw,
     )
+
+
+def _stated_signature(task: object) -> Signature | None:
+    """Return the signature of a task that builds a Hugging Face model and so knows its inputs."""
+    signature = getattr(task, "signature", None)
+    return signature if isinstance(signature, Signature) else None
 
 
 def describe_dataset(dataset: object) -> dict[str, Any]:
@@ -93,7 +91,7 @@ def describe_dataset(dataset: object) -> dict[str, Any]:
 
 def _describe_raw(task: object) -> dict[str, Any]:
     for dataset in datasets_of(task, "test"):
-        if isinstance(dataset, RemoteSamples):
+        if is_remote(dataset):
             return dict(dataset.description["signature"]["raw"])
     content = content_of(raw := _raw_sample(task, 0))
     return {"content": content, "raw_shape": tuple(np.shape(raw)) if content == "numbers" else ()}
@@ -152,7 +150,7 @@ def _raw_sample(task: object, index: int) -> Any:
 
 def datasets_of(task: object, role: str) -> Iterator[object]:
     """Yield a task's training or test set, and then each dataset that it wraps."""
-    if isinstance(task, MultiTask):
+    if is_multi_task(task):
         task = next(iter(task.tasks.values()))
     wrapper_names = ("dataset", "table", "inputs", "stream")
     found = getattr(task, {"train": "train_samples", "test": "held_out"}[role], None)
@@ -165,7 +163,7 @@ def datasets_of(task: object, role: str) -> Iterator[object]:
 
 
 def _describe_inputs(task: IndexedTask) -> tuple[InputTensor, ...]:
-    if isinstance(task, ReinforcementTask):
+    if is_reinforcement(task):
         spaces = task.spaces
         datatype = "UINT8" if spaces.observation_dtype is np.uint8 else "FP32"
         return (InputTensor(name=INPUT, datatype=datatype, shape=task.input_shape),)
@@ -186,9 +184,9 @@ def _describe_inputs(task: IndexedTask) -> tuple[InputTensor, ...]:
 
 def _named_inputs(task: IndexedTask, data: Any) -> dict[str, Tensor]:
     """Return the model's input tensors from a batch of one sample."""
-    if isinstance(task, Contrastive):
+    if getattr(task, "kind", "") == "contrastive":
         data = data[0][:, 0]  # the first of two views
-    return name_inputs([data[0].inputs] if isinstance(task, MultiTask) else data)
+    return name_inputs([data[0].inputs] if is_multi_task(task) else data)
 
 
 def name_inputs(data: Any) -> dict[str, Tensor]:
@@ -227,7 +225,7 @@ def _first_names(datasets: list[object], names_in: Callable[[Any], object]) -> t
 
 def _class_names(dataset: Any) -> object:
     """Return the class names of a torchvision or Hugging Face dataset."""
-    if isinstance(dataset, RemoteSamples):
+    if is_remote(dataset):
         return dataset.description["signature"]["classes"]
     features = getattr(dataset, "features", None)
     if isinstance(features, Mapping):
@@ -237,6 +235,6 @@ def _class_names(dataset: Any) -> object:
 
 
 def _column_names(dataset: Any) -> object:
-    if isinstance(dataset, RemoteSamples):
+    if is_remote(dataset):
         return dataset.description["signature"]["columns"]
     return getattr(dataset, "columns", getattr(dataset, "feature_names", None))

@@ -13,6 +13,7 @@ from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
 from coterie.errors import JobError
 from coterie.llm.training_data.validation_split import held_out_records
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
+from coterie.runs.signature import Signature
 from coterie.runs.verdict import BASE_MODEL
 from coterie.tasks.datasets.samples import Collate, batches_between
 from coterie.tasks.hooks import NormClipping, Progress, TrainingHooks
@@ -28,6 +29,7 @@ class HubTraining(abc.ABC):
     kind: ClassVar[str]
     score_batch_size: int
     is_divisible = True
+    signature = Signature()  # The model's own processor describes its inputs.
 
     def __init__(self, name: str, spec: Seq2SeqSpec | DetectionSpec, root: str) -> None:
         self.name, self.spec, self.root = name, spec, root

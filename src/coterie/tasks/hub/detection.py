@@ -73,6 +73,7 @@ class ObjectDetection(HubTraining):
     """Trains a detector with its built-in loss, which each agent averages over its own images."""
 
     kind = "detection"
+    reads_images = True
     spec: DetectionSpec
     score_batch_size = 1  # Padding would make the scores differ from those of `predict`.
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from coterie.config.hub_specs import DetectionSpec, HubSpec
 from coterie.data.pretrained.loading import (
@@ -17,6 +17,8 @@ from coterie.data.pretrained.loading import (
 )
 from coterie.data.pretrained.task_model import locate_pretrained
 from coterie.data.pretrained.whole_model import load_model, read_model
+from coterie.runs.signature import Signature
+from coterie.tasks.base import Weights
 from coterie.tasks.optimizers import IS_HEAD
 
 
@@ -61,3 +63,10 @@ def _class_weights(kind: Any, source: str) -> set[str]:
     with torch.device("meta"):
         few, more = (kind(with_classes(source, names)).state_dict() for names in ("ab", "abc"))
     return {name for name in few if few[name].shape != more[name].shape}
+
+
+def trained_model(
+    spec: HubSpec, root: str, weights: Weights, signature: Signature
+) -> tuple[nn.Module, Weights]:
+    """Build the model for the weights of a finished run, without loading pretrained ones."""
+    return build_hub_model(spec, root, weights), weights
