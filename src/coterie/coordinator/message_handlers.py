@@ -19,7 +19,7 @@ from coterie.coordinator.admission import (
 from coterie.coordinator.decisions.guesses import with_memory_share
 from coterie.coordinator.decisions.measurements import record_report
 from coterie.coordinator.decisions.prediction_errors import record_fluctuation
-from coterie.coordinator.failure_text import failure_text as failure_text
+from coterie.coordinator.failure_text import failure_text
 from coterie.coordinator.main_process import release_output
 from coterie.coordinator.reconnects import handle_heartbeat
 from coterie.coordinator.rounds.compare_weights import record_digest

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import Tensor, nn
@@ -42,18 +42,15 @@ from coterie.tasks.base import (
     ShrinkingTask,
     as_weighted,
 )
-from coterie.tasks.building.table_task import EncodedTableTask
-from coterie.tasks.collecting import SharingCollector, collector_of, score_model
+from coterie.tasks.collecting import SharingCollector, collector_of, keep_environments, score_model
 from coterie.tasks.datasets.columns import row_order_checksum
 from coterie.tasks.datasets.data_signature import describe_data, pin_model
-from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
 from coterie.tasks.host_inputs import pair_to_device
-from coterie.tasks.hub.seq2seq import Seq2Seq
 from coterie.tasks.inputs.pipeline import InputPipeline
 from coterie.tasks.keras import KerasParts, mean_weight
-from coterie.tasks.reinforcement.base import ReinforcementTask, keep_environments
 from coterie.tasks.supervised import Supervised
+from coterie.tasks.type_checks import is_language_model, is_reinforcement, is_table
 from coterie.tasks.unstored_weights import check_resumed
 from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
@@ -71,7 +68,6 @@ from coterie.training.optimizer_state import (
 )
 from coterie.training.parameter_vector import ParameterVector, TrainedParameters, VoidGradient
 from coterie.training.pipeline_stages import Stage, criterion_on, split_task_model
-from coterie.training.policy_evaluator import PolicyEvaluator, has_simulator
 from coterie.training.random_state import RandomState, initial_seed
 from coterie.training.sample_order import (
     PositionOrder,
@@ -87,6 +83,10 @@ from coterie.training.user_loop import CountRound, UserLoop
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import SimulatorUse, TaskReady
 from coterie.types import Batch, Layout
+
+if TYPE_CHECKING:
+    from coterie.tasks.building.table_task import EncodedTableTask
+    from coterie.training.policy_evaluator import PolicyEvaluator
 
 AMPLE_BYTES = 8 << 30  # of free memory, in which fragmentation does no harm
 TRIAL_COPIES = 8  # of the trained weights, for a trial's gradients, state and activations
@@ -152,12 +152,7 @@ class ModelLearner:
         self.on_new_parameters: Callable[[Layout], None] = lambda old_layout: None
         self.make_room: Callable[[], bool] = lambda: False  # returns whether it freed any memory
         self.collector = collector_of(setup.task, self.model)
-        self.evaluator: PolicyEvaluator | None = None  # if the task has a simulator
-        task = setup.task
-        if has_simulator(task, self.collector):
-            self.evaluator = PolicyEvaluator(
-                task, self.model, self.collector, setup.until, self.baseline
-            )
+        self.evaluator = self._make_evaluator()
         self.keras_parts = KerasParts(self.model, None if own_loop else self.optimizer)
         self.random_state = RandomState(setup.device, self.keras_parts.generator_states)
         self._send_buffers: list[Tensor] = []
@@ -171,6 +166,17 @@ class ModelLearner:
         self.momentum_limit = MomentumLimit(allows_sgd=own_loop is None)
         self._loss_scale = LossScale()
         self._stages: dict[tuple[str, ...], tuple[Stage, ...]] = {}
+
+    def _make_evaluator(self) -> PolicyEvaluator | None:
+        """Create the evaluator of a policy, if the task has a simulator."""
+        task = self.setup.task
+        if not is_reinforcement(task):
+            return None
+        from coterie.training.policy_evaluator import PolicyEvaluator, has_simulator
+
+        if not has_simulator(task, self.collector):
+            return None
+        return PolicyEvaluator(task, self.model, self.collector, self.setup.until, self.baseline)
 
     @property
     def trained(self) -> ParameterVector:
@@ -224,7 +230,7 @@ class ModelLearner:
             needs_common_steps=getattr(self.optimizer, "needs_common_steps", False),
             stable_shares=self.setup.stable_shares,
             fixed_rounds=self._fixed_rounds_cause(),
-            has_gradient_hooks=not isinstance(self.task, LanguageModel)
+            has_gradient_hooks=not is_language_model(self.task)
             and any(map(has_gradient_hooks, self.trained.parameters)),
             platform=describe_platform(self.trained.device),
             libraries=loaded_libraries(),
@@ -242,7 +248,7 @@ class ModelLearner:
     @contextmanager
     def checking_rollouts(self, check: Callable[[], None]) -> Iterator[None]:
         """Call `check` before each step of a simulator, so that it can raise Aborted."""
-        if not isinstance(self.task, ReinforcementTask):
+        if not is_reinforcement(self.task):
             yield
             return
         copies = self.task.environment_source.options.copies
@@ -283,15 +289,14 @@ class ModelLearner:
         The texts of a table have no costs of their own on a GPU, where the longest one of a batch
         decides the work for all of them.
         """
-        task = self.task
-        if isinstance(task, EncodedTableTask | LanguageModel | Seq2Seq) and not self._padded_task:
-            return task.sample_costs
-        return ()
+        if self._padded_task:
+            return ()
+        return getattr(self.task, "sample_costs", ())
 
     @property
     def _padded_task(self) -> EncodedTableTask | None:
         """The task, if this device pads each of its batches to the longest text."""
-        if isinstance(self.task, EncodedTableTask) and self.setup.device != "cpu":
+        if is_table(self.task) and self.setup.device != "cpu":
             return self.task
         return None
 
@@ -301,7 +306,7 @@ class ModelLearner:
 
     def padding_fraction(self, batches: Sequence[Sequence[int]]) -> float:
         """Return how much of the work on these batches is known to go into padding."""
-        if not isinstance(self.task, EncodedTableTask):
+        if not is_table(self.task):
             return 0.0
         return self.task.padding_fraction(batches, is_grouped=self.setup.device == "cpu")
 
@@ -572,7 +577,7 @@ class ModelLearner:
             losses = task.partial_losses(self.model, batch)
             return sum(map(functools.partial(self._backward, scale=scale), losses))
 
-        if isinstance(task, LanguageModel) and task.dtype == torch.float16:
+        if is_language_model(task) and task.dtype == torch.float16:
             return self._loss_scale.backward(self.trained.parameters, backward)
         return backward()
 
@@ -677,7 +682,7 @@ class ModelLearner:
     def warm_up(self, indices: Sequence[int]) -> None:
         """Step a copy, which loads modules and kernels that no measurement should include."""
         # A language model has run while it was checked, and a slow type would delay its warning.
-        if isinstance(self.task, LanguageModel) or not self.allows_trials:
+        if is_language_model(self.task) or not self.allows_trials:
             return
         if is_large(self.layout.size):  # Its trial begins with a warm-up anyway.
             return
@@ -784,7 +789,7 @@ class Remarks:
         self._learner = learner
         self._timed_agent = timed_agent  # the agent's name, if its waits for input are real
         self._reported: set[str] = set()
-        chooses_precision = isinstance(learner.task, LanguageModel)
+        chooses_precision = is_language_model(learner.task)
         self._precision_warning = "" if chooses_precision else slow_dtype_warning(learner.model)
 
     def new_remarks(self) -> list[str]:

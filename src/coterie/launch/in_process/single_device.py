@@ -8,13 +8,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, tee
+from typing import TYPE_CHECKING
 
 import psutil
 import torch
 
 from coterie.agents.runtime.raised_error import describe_raised, with_fitting_batch
 from coterie.config.job import Job
-from coterie.coordinator.message_handlers import failure_text
+from coterie.coordinator.failure_text import failure_text
 from coterie.coordinator.progress_watch import train_watched
 from coterie.errors import Aborted
 from coterie.launch.start.command_clock import command_age_s
@@ -34,14 +35,16 @@ from coterie.runs.limits import (
 )
 from coterie.runs.log import events
 from coterie.runs.recorder import MemoryEvents, RunEnd, RunRecorder
-from coterie.tasks.reinforcement.base import close_environments
-from coterie.tasks.reinforcement.evaluation_schedule import Occasion
+from coterie.tasks.collecting import close_environments
 from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
 from coterie.training.optimizer_state import followed_by, learning_rate_of
 from coterie.training.random_state import repeatable
 from coterie.training.sample_order import sample_order_of
 from coterie.training.serialization import Concatenation, tensor_parts
 from coterie.training.snapshot import Snapshot
+
+if TYPE_CHECKING:
+    from coterie.tasks.reinforcement.evaluation_schedule import Occasion
 
 AGENT_NAME = "agent-0"
 STRATEGY_TEXT = "plain torch loop"

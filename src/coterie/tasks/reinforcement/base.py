@@ -24,8 +24,6 @@ from coterie.former_names import with_former_attributes
 from coterie.machine.dependencies.torch_internals import foreach_mul_, foreach_norm
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.collecting import Collector
-from coterie.tasks.collecting import close_environments as close_environments
-from coterie.tasks.collecting import keep_environments as keep_environments
 from coterie.tasks.environments import EnvironmentSource, Spaces, make_environments
 from coterie.tasks.environments.make import Versioned, describe, is_array_native
 from coterie.tasks.environments.probe import random_policy, resolve_bytes
