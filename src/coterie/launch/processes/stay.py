@@ -222,7 +222,7 @@ class StayingMachine:
         size = owner.option("memory")
         limit = parse_size(size) if size else own_limit_bytes()
         has_files = self._is_own or bool(owner.option("root")) or _has_files(owner.folder)
-        states = []
+        states: list[DeviceState] = []
         for name, device in self._lent_to(owner).items():
             work = self._work_on(device)
             is_elsewhere = work is not None and not work.obeys(poller)
