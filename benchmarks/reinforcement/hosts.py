@@ -5,16 +5,18 @@ and its time follows from its counts of steps and rollouts. Several hosts run th
 and agents in virtual time, on links of 1 Gbit/s. Both are charged the costs below.
 
 With `--real`, whole `coterie train` commands sleep in each step, and each host is a local agent.
-The commands overlap, because they hardly compute.
+The commands overlap, because they hardly compute. One seed takes at most ten minutes on two cores.
 
 Stable-Baselines3 trains with its defaults until a default `EvalCallback` reports the target.
-Afterwards, every policy plays new episodes, which gives its `true_return`.
+Afterwards, every delivered policy plays new episodes. Their mean is its `true_return`, which has
+the standard error `true_error`.
 """
 
 from __future__ import annotations
 
 import itertools
 import json
+import math
 import shutil
 import tempfile
 import time
@@ -26,6 +28,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+import coterie
 from benchmarks import ROOT
 from benchmarks.common.report import Results, make_parser, print_table, progress, select
 from benchmarks.reinforcement import slow
@@ -34,6 +37,7 @@ from coterie.config.job import Job, parse_job
 from coterie.engines.simulation.simulation import Simulation
 from coterie.launch.evaluate import TrainedAgent
 from coterie.launch.start.choose_trainer import launch
+from coterie.runs.checkpoints.best_weights import BEST_FILE, keep_if_better
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_log import StoredEvents
 from coterie.training.job_setup import setup_from_job
@@ -46,7 +50,8 @@ GROUP_START_S = 10.0
 EPOCH_STEPS = 10_000
 MAX_STEPS = 200_000
 MAX_SB3_STEPS = 60_000  # A run that misses the target counts with the steps that it has taken.
-MAX_REAL_MINUTES = 9.5
+REAL_LIMIT_S = 560.0  # for all commands of a seed
+MAX_REAL_GROUPS = 2  # at a time, so that two cores can step all simulators
 SB3 = 0  # stands for Stable-Baselines3 among the numbers of hosts
 
 
@@ -63,7 +68,7 @@ TASKS = {
     "cartpole": Task("CartPole-v1", "ppo", 475, 0.4, (1, 4, 8, SB3), 100),
     "acrobot": Task("Acrobot-v1", "ppo", -100, 0.4, (1, 4, 8, SB3), 100),
     "held-out": Task("InvertedDoublePendulum-v5", "ppo", 500, 0.5, (1, 4, 8, SB3), 100),
-    "dqn": Task("Taxi-v4", "dqn", 0, 0.06, (1, 4), 100),
+    "dqn": Task("Taxi-v4", "dqn", 0, 0.06, (1, 4), 1_000),
     "game": Task(slow.GAME, "ippo", -20, 0.15, (1, 4), 200),
 }
 
@@ -89,14 +94,17 @@ def figures(task: Task, events: Any, seconds: float, num_steps: int) -> dict[str
         "steps": num_steps,
         "untrained": 1 - num_trained / num_steps,
         "return": printed,
+        "episodes": scores[-1]["metrics"]["episodes"] if scores else None,
         "reached": printed is not None and printed >= task.target,
     }
 
 
-def true_return(task: Task, algorithm: Any, policy: torch.nn.Module) -> float:
+def true_return(task: Task, algorithm: Any, policy: torch.nn.Module, seed: int) -> dict[str, float]:
     if task.environment == "CartPole-v1":  # The array-native one plays all episodes at once.
         algorithm = replace(algorithm, environment=task.environment)
-    return float(algorithm.play(policy, task.test_episodes, TEST_SEED).scores()["return"])
+    scores = algorithm.play(policy, task.test_episodes, TEST_SEED + seed).scores()
+    error = scores["spread"] / math.sqrt(task.test_episodes)
+    return {"true_return": scores["return"], "true_error": error}
 
 
 def count_alone(task: Task, job: Job) -> dict[str, Any]:
@@ -106,7 +114,7 @@ def count_alone(task: Task, job: Job) -> dict[str, Any]:
         seconds = START_S + STEP_S * slow.num_steps + task.update_s * result.summary["steps"]
         row = figures(task, events, seconds, slow.num_steps)
         trained = TrainedAgent.of(result.folder)
-    return {**row, "true_return": true_return(task, trained.task, trained.model)}
+    return row | true_return(task, trained.task, trained.model, job.seed)
 
 
 class Hosts(Simulation):
@@ -125,10 +133,11 @@ def simulate(task: Task, job: Job, num_hosts: int) -> dict[str, Any]:
     slow.num_steps = 0
     result = Hosts(job, setup, World(devices, links, job.batch, setup.task.num_train)).run()
     row = figures(task, result.events, GROUP_START_S + result.seconds, slow.num_steps)
-    evaluator: Any = result.workers[names[0]].learner.evaluator
-    policy = evaluator.player.snapshot
-    policy.is_sampled = "sampled" in result.summary["metrics"]
-    return {**row, "true_return": true_return(task, evaluator.task, policy)}
+    with tempfile.TemporaryDirectory() as folder:
+        assert result.best_weights is not None
+        keep_if_better(Path(folder), BEST_FILE, result.best_weights)
+        policy = coterie.load(Path(folder, BEST_FILE), model=setup.task, device="cpu", raw=True)
+    return row | true_return(task, setup.task, policy, job.seed)
 
 
 def count_sb3(task: Task, seed: int) -> dict[str, Any]:
@@ -164,13 +173,13 @@ def count(case: dict[str, Any]) -> dict[str, Any]:
     return case | simulate(task, job, case["hosts"])
 
 
-def run_command(case: dict[str, Any]) -> dict[str, Any]:
+def run_command(case: dict[str, Any], deadline_s: float) -> dict[str, Any]:
     task = TASKS[case["task"]]
     with tempfile.TemporaryDirectory() as runs, tempfile.TemporaryDirectory() as counts:
         job = job_of(task, case["hosts"], case["seed"], sleep_s=SLEEP_S, counts=counts)
         job["root"] = str(Path(shutil.copy(slow.__file__, runs)).parent)
         job["task"]["environment"]["call"] = "slow:make"
-        job["until"]["minutes"] = MAX_REAL_MINUTES
+        job["until"]["minutes"] = max(START_S, deadline_s - time.monotonic()) / 60
         (path := Path(runs, "job.yaml")).write_text(json.dumps(job), "utf-8")
         done = run_module("coterie.cli", "train", str(path), "--runs", runs, "--json")
         num_steps = sum(each.stat().st_size for each in Path(counts).iterdir())
@@ -179,11 +188,16 @@ def run_command(case: dict[str, Any]) -> dict[str, Any]:
 
 
 def run_commands(cases: list[dict[str, Any]], results: Results) -> None:
-    """Run all commands with one host at once, and beside them three groups at a time."""
-    with ThreadPoolExecutor(len(TASKS)) as alone, ThreadPoolExecutor(3) as groups:
+    """Run all commands with one host at once, and beside them a few groups at a time."""
+    deadline_s = time.monotonic() + REAL_LIMIT_S
+    alone = ThreadPoolExecutor(len(TASKS))
+    groups = ThreadPoolExecutor(MAX_REAL_GROUPS)
+    with alone, groups:
         running = []
-        for case in sorted(cases, key=lambda case: case["hosts"] > 1):
-            running.append((alone if case["hosts"] == 1 else groups).submit(run_command, case))
+        # The longest commands start first.
+        for case in sorted(cases, key=lambda case: (case["hosts"] > 1, case["task"] != "held-out")):
+            pool = alone if case["hosts"] == 1 else groups
+            running.append(pool.submit(run_command, case, deadline_s))
             time.sleep(START_S)  # Imports at the same time would slow each other down.
         results.add(each.result() for each in as_completed(running))
 
@@ -215,8 +229,8 @@ def main() -> None:
         if num_hosts in TASKS[name].hosts and not (args.show or (args.real and num_hosts == SB3))
     ]
     cases = [case for case in cases if not select(results.measured, **case)]
-    if args.real:
-        run_commands(cases, results)
+    for seed in args.seeds if args.real else ():
+        run_commands([case for case in cases if case["seed"] == seed], results)
     for case in () if args.real else cases:
         results.add([row := count(case)])
         progress(str(row))

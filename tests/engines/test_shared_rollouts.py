@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 import torch
+from safetensors.torch import load
 
 import coterie
 from coterie.agents.group import rollouts
@@ -15,6 +16,7 @@ from coterie.runs.limits import INTERRUPTED, NOT_TRAINED
 from coterie.runs.log.audit import audit
 from coterie.tasks.reinforcement import Adam
 from coterie.training.learner import LearnerSetup
+from coterie.training.policy_evaluator import repeat_evaluation
 from coterie.transport.control.messages import Dismissal, LeaveRequest, Stop
 from coterie.world import Device, Link, World
 from tests.support.odd_worlds import Counted, Still
@@ -96,14 +98,22 @@ def test_rollouts_and_evaluations_survive_a_loss(make, fault):
     assert result.seconds < 15
 
 
+def test_no_steps_are_collected_while_a_target_is_being_confirmed():
+    task = coterie.PPO(partial(Still, 30), num_environments=3, deterministic=True, **FEW_UPDATES)
+    result = run(task, until={"return": 30, "epochs": 20})
+    (scores,) = of_kind(result, "scores")
+    num_used = scores["steps"] * BATCH + scores["metrics"]["episodes"] * 30
+    assert Still.num_steps - num_used < 20  # A few follow until the coordinator stops the run.
+
+
+@pytest.mark.parametrize("make", [ppo, dqn])
 @pytest.mark.long
-def test_training_continues_while_a_snapshot_confirms_the_target():
-    result = run(ppo(), until={"return": 9, "epochs": 20})
-    *_, scores = of_kind(result, "scores")
-    assert scores["metrics"]["return"] >= 9
-    assert Still.num_steps - result.workers["a"].learner.evaluator.schedule.spent_steps > (
-        scores["steps"] * BATCH
-    )
+def test_the_delivered_weights_reproduce_the_return_that_ended_the_run(make):
+    result = run(make(), until={"return": 9, "epochs": 20})
+    metrics = result.summary["metrics"]
+    model = make().build()
+    model.load_state_dict(load(result.best_weights))
+    assert repeat_evaluation(make(), model, metrics)["return"] == metrics["return"] >= 9
 
 
 @pytest.mark.parametrize("make", [ppo, dqn])

@@ -100,6 +100,15 @@ def test_a_check_ends_once_the_evidence_suffices():
     assert check([20, 1]) == (False, 8, False)  # A mean above the target may be luck.
 
 
+@pytest.mark.parametrize(("trained", "tested"), itertools.product([9, 11], repeat=2))
+def test_a_check_is_promising_while_its_latest_evidence_reaches_the_target(trained, tested):
+    rules = EvaluationRules({"return": 10}, 20, 500, is_check=True, training_returns=(4, trained))
+    evaluation = Evaluation(rules, Trial(0, 1, False))
+    assert evaluation.is_promising == (trained > 10)
+    evaluation.add(evaluation.first, Episodes([tested], [100]))
+    assert evaluation.is_promising == (tested > 10)
+
+
 @pytest.mark.parametrize("value", [9, 11])
 def test_an_evaluation_that_runs_out_of_time_reports_nothing(value):
     evaluation = Evaluation(EvaluationRules({"return": 10}, 20, 500), Trial(0, 1, False))

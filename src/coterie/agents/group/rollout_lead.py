@@ -104,6 +104,8 @@ def assign_slice(
         for name in trials.keys() - shared.holders:
             snapshots[name] = evaluator.player.snapshot.state_dict()
             shared.holders.add(name)
+        if shared.evaluation.is_promising:  # The run would end before it trains on further steps.
+            num_steps = 0
     steps, seconds = plan_slice(num_steps, step_s, busy_s, trials)
     return {
         name: Assignment(

@@ -4,7 +4,8 @@ The agents work in slices. Before each slice, they report to the first agent, th
 divides the remaining steps by their speeds. Once a rollout is complete, one agent trains on all of
 it as a single machine would, and the round's usual exchange gives the others its parameters.
 
-Meanwhile, some agents may play the episodes of an evaluation on a snapshot.
+Meanwhile, some agents may play the episodes of an evaluation on a snapshot. The rollout pauses
+while that evaluation is likely to end the run.
 """
 
 from __future__ import annotations

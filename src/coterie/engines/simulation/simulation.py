@@ -33,7 +33,9 @@ from coterie.engines.simulation.first_machine import FirstMachine
 from coterie.engines.simulation.virtual_time import MESSAGE_LATENCY_S
 from coterie.errors import Aborted, CoterieError
 from coterie.machine.limits.resources import MEMORY_FRACTION
+from coterie.runs.checkpoints.best_weights import BEST_FILE
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
+from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.log.events import FaultInjected
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.transport.control import messages
@@ -56,6 +58,7 @@ class SimulationResult:
     checkpoints: list[CheckpointData]
     workers: dict[str, Worker]  # except those of agents that died
     seconds: float  # virtual time
+    best_weights: FileData | None = None  # the last such file that the coordinator has received
 
 
 class Simulation(EffectEngine):
@@ -97,7 +100,10 @@ class Simulation(EffectEngine):
         workers = dict(sorted({**self._finished_workers, **living_workers}.items()))
         driver = self._driver
         fields = summary(self.coordinator.run).fields()
-        return SimulationResult(driver.events, fields, driver.checkpoints, workers, self._now_s)
+        best = driver.best_weights.get(BEST_FILE)
+        return SimulationResult(
+            driver.events, fields, driver.checkpoints, workers, self._now_s, best
+        )
 
     def _process_next_event(self) -> bool:
         if self.coordinator.run.membership.server.is_used and not self._is_server_started:

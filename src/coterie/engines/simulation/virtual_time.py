@@ -14,6 +14,7 @@ from coterie.coordinator.coordinator import Coordinator
 from coterie.engines.simulation.agent import SimulatedAgent
 from coterie.engines.simulation.faults import Fault
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.log.events import Checkpoint, Record
 from coterie.transport.control import messages
 from coterie.transport.control.group_changes import GroupReceiver
@@ -45,6 +46,7 @@ class CoordinatorDriver:
         self._identity_queries = IdentityQueries()
         self.events: list[dict[str, Any]] = []
         self.checkpoints: list[CheckpointData] = []
+        self.best_weights: dict[str, FileData] = {}  # the newest content of each file
 
     def receive(self, name: str, message: Any, now_s: float) -> None:
         """Pass on an agent's message, or ask an unknown agent to introduce itself."""
@@ -87,6 +89,7 @@ class CoordinatorDriver:
         for checkpoint in run.outbox.checkpoints:
             self.log(now_s, Checkpoint(step=checkpoint.step, round=checkpoint.meta["round"]))
         self.checkpoints += run.outbox.checkpoints
+        self.best_weights.update(run.outbox.best_weights)
         for name in run.outbox.evicted:  # if it sends again, it is asked for its identity
             self._pids.pop(name, None)
             self._end_agent(name)

@@ -60,6 +60,19 @@ class Evaluation:
     _num_counted: int = 0  # trials
     _num_requested: int = 0
 
+    @property
+    def is_promising(self) -> bool:
+        """Whether a target is likely to be confirmed.
+
+        Until its first episode has ended, a check is judged by the best recent training episode.
+        """
+        rules = self.rules
+        if self.episodes is not None:
+            return self._margin(0.0) >= 0
+        if not (rules.is_check and rules.training_returns):
+            return False
+        return max(rules.training_returns) >= rules.goals["return"]
+
     def open_trials(self, num_players: int) -> list[Trial]:
         """Return the trials that are worth playing now."""
         rules = self.rules
