@@ -1,15 +1,17 @@
+import json
 import os
 import re
 import shutil
 import signal
 import subprocess
 import time
+from types import SimpleNamespace
 
 import psutil
 import pytest
 
 from coterie.runs.log.event_log import read
-from tests.support.deployments import FEDERATION, JOB, run_deploy
+from tests.support.deployments import FEDERATION, JOB, ROOT, run_deploy
 from tests.support.schedulers import submitted
 
 ONE_TASK_SRUN = """#!/bin/bash
@@ -17,6 +19,11 @@ echo "$*" > "$0.log"
 while [[ $1 == --* ]]; do shift; done
 export SLURMD_NODENAME=a SLURM_LOCALID=0
 exec "$@"
+"""
+# The coordinator ends once the agent has recorded its variables.
+RECORDING_PYTHON = """#!/bin/bash
+if [[ $4 == join ]]; then env > "$0.new" && mv "$0.new" "$0.env"; fi
+until [[ -e $0.env ]]; do sleep 0.02; done
 """
 
 
@@ -73,10 +80,59 @@ def test_srun_is_found_without_the_exported_path(tmp_path, monkeypatch):
     assert str(tmp_path / "srun") in done.stdout
 
 
-@pytest.mark.parametrize("option", ["mem-per-cpu=2G", "--mem-per-gpu=2G"])
+@pytest.mark.parametrize("option", ["mem-per-cpu=2G", "--mem-per-gpu=2G", "mem=2G"])
 def test_memory_is_requested_in_only_one_way(tmp_path, option):
-    write(tmp_path, f"--sbatch={option}")
+    assert "--sbatch replaces that request" in write(tmp_path, f"--sbatch={option}").output
     assert (tmp_path / "train.sbatch").read_text().count("#SBATCH --mem") == 1
+
+
+@pytest.mark.parametrize("option", ["--sbatch=gres=gpu:2", "--sbatch=nodes=3", "--set=ranks=1"])
+def test_an_option_that_leaves_devices_unused_is_announced_once(tmp_path, option):
+    done = write(tmp_path, option, job=ROOT / "examples/04_own_loop.py")
+    assert done.output.count(" unused.") == 1
+
+
+@pytest.mark.parametrize(("version", "is_warned"), [("2.13.0+cpu", True), ("2.13.0", False)])
+def test_gpus_need_a_pytorch_that_can_use_them(tmp_path, monkeypatch, version, is_warned):
+    monkeypatch.setattr("coterie.deploy.slurm.metadata", SimpleNamespace(version=lambda _: version))
+    assert ("PyTorch for CPUs" in write(tmp_path, "--gpus=1").output) == is_warned
+
+
+@pytest.mark.parametrize(
+    ("is_finished", "said"), [(True, "will train nothing"), (False, "will be resumed")]
+)
+def test_an_earlier_run_of_the_job_is_announced(tmp_path, is_finished, said):
+    assert "is new" in write(tmp_path, "--runs", tmp_path).output
+    (run := tmp_path / "digits").mkdir()
+    shutil.copy(tmp_path / "job.yaml", run)
+    end = {"kind": "stopped", "seq": 1, "time_s": 0.0, "ok": is_finished}
+    (run / "events.jsonl").write_text(json.dumps(end) + "\n")
+    assert said in write(tmp_path, "--runs", tmp_path).output
+
+
+def agent_variables(tmp_path, *options):
+    """Run a batch script with a stand-in for Python, and return the variables of its agent."""
+    write(tmp_path / "out", *options)
+    (python := tmp_path / "python").write_text(RECORDING_PYTHON)
+    python.chmod(0o755)
+    script = tmp_path / "out/train.sbatch"
+    script.write_text(re.sub("(?m)^python=.*", f"python={python}", script.read_text()))
+    with submitted(script, tmp_path, ONE_TASK_SRUN) as job:
+        assert job.wait() == 0
+    return (tmp_path / "python.env").read_text().splitlines()
+
+
+@pytest.mark.parametrize("gpus", [1, 0])
+def test_an_agent_with_a_gpu_must_use_it(tmp_path, monkeypatch, gpus):
+    monkeypatch.delenv("COTERIE_DEVICE", raising=False)
+    assert ("COTERIE_DEVICE=cuda" in agent_variables(tmp_path, f"--gpus={gpus}")) == bool(gpus)
+
+
+def test_srun_does_not_get_the_memory_and_cores_of_the_submitting_job(tmp_path, monkeypatch):
+    inherited = {"SLURM_MEM_PER_CPU": "100", "SLURM_CPU_BIND": "quiet,mask_cpu:0x1"}
+    for name, value in inherited.items():
+        monkeypatch.setenv(name, value)
+    assert not [line for line in agent_variables(tmp_path) if line.startswith(tuple(inherited))]
 
 
 @pytest.mark.skipif(not shutil.which("shellcheck"), reason="needs shellcheck")

@@ -6,17 +6,22 @@ import re
 import shutil
 import subprocess
 import sys
-from contextlib import chdir
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import chdir, contextmanager, suppress
+from pathlib import Path
+from threading import Event
 
 import pytest
 import yaml
 
 from benchmarks.testbed import hosts as beds
 from benchmarks.testbed.links import why_unshaped
+from coterie.deploy.check.manifests import read_manifests
+from coterie.deploy.needs import MIB, parse_quantity
 from tests.containers import hub_model
 from tests.support import cluster_workloads as workloads
 from tests.support.cluster_workloads import TRAININGS, assert_same_result, write_project
-from tests.support.deployments import generate
+from tests.support.deployments import run_deploy
 from tests.support.desk import Desk
 from tests.support.ray_bed import ray_bed
 from tests.support.ray_guard import starts_ray, why_no_ray
@@ -103,6 +108,37 @@ def below(root, text):
     return re.sub(r"(?<![\w/])/(app|job|runs|keys|models)\b", rf"{root}/\1", text)
 
 
+def worker_bytes(cluster):
+    """Return the worker node's memory, which counts shared pages and mapped libraries once."""
+    own_bytes = mapped_bytes = 0
+    for process in cluster.processes(WORKER):
+        with suppress(OSError, KeyError):
+            text = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
+            sizes = {key: 1024 * int(n) for key, n in re.findall(r"(\w+): +(\d+) kB", text)}
+            own_bytes += sizes["Pss_Anon"]
+            mapped_bytes = max(mapped_bytes, sizes["Rss"] - sizes["Anonymous"])
+    return own_bytes + mapped_bytes
+
+
+@contextmanager
+def measuring_worker(cluster):
+    """Yield a list that receives samples of the worker node's memory."""
+    samples = []
+    is_over = Event()
+
+    def sample():
+        while not is_over.wait(0.5):
+            samples.append(worker_bytes(cluster))
+
+    with ThreadPoolExecutor(1) as pool:
+        sampling = pool.submit(sample)
+        try:
+            yield samples
+        finally:
+            is_over.set()
+        sampling.result()
+
+
 def manifest_of(kind, objects):
     return next(each for name, each in objects.items() if name.startswith(f"{kind}/"))
 
@@ -110,20 +146,26 @@ def manifest_of(kind, objects):
 @pytest.mark.parametrize("name", TRAININGS)
 def test_the_entry_command_for_kuberay_gives_the_local_result(name, cluster, project, tmp_path):
     training = TRAININGS[name]
-    options = " ".join(["--using=kuberay", "--code=image", *training.options])
-    with chdir(project):
-        objects = generate(tmp_path / "out", training.source, options)
     pod = project.with_suffix(".pod")
     shutil.copytree(project, pod / "app")
+    expected = training.run_locally(project)  # `deploy` takes the memory from this run.
+    options = ("--using=kuberay", "--code=image", f"--out={tmp_path}", *training.options)
+    with chdir(project):
+        assert run_deploy("kubernetes", training.source, *options).exit_code == 0
+    objects = {f"{each.kind}/{each.name}": each for each in read_manifests(tmp_path)[0]}
     (pod / "job").mkdir()
     job = objects[f"ConfigMap/{training.name}-job"].get("data")["job.yaml"]
     (pod / "job/job.yaml").write_text(below(pod, job))
-    command = below(pod, manifest_of("RayJob", objects).get("spec.entrypoint"))
-    run(cluster, pod / "app", "sh", "-c", command)
+    ray_job = manifest_of("RayJob", objects)
+    with measuring_worker(cluster) as used_bytes:
+        run(cluster, pod / "app", "sh", "-c", below(pod, ray_job.get("spec.entrypoint")))
     folder = pod / "runs" / training.name
     assert workloads.working_agents(folder) == cluster.living()
-    found = training.result(folder, pod / "app")
-    assert_same_result(found, training.run_locally(project))
+    assert_same_result(training.result(folder, pod / "app"), expected)
+    (worker,) = (each.containers[0] for each in ray_job.pods if "workerGroupSpecs" in each.path)
+    requested_bytes = parse_quantity(worker["resources"]["requests"]["memory"])
+    print(f"The worker requests {requested_bytes // MIB} MiB, and uses {max(used_bytes) // MIB}.")
+    assert max(used_bytes) < requested_bytes <= 2 * max(used_bytes)
 
 
 def test_a_hub_model_is_served_on_both_nodes(cluster, project, tmp_path, monkeypatch):

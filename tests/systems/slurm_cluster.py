@@ -66,11 +66,12 @@ class SlurmCluster:
         stepd = self.programs / "usr/sbin/slurmstepd"
         self.nodes[name].python("-c", EXECUTE, "slurmd", "-D", "-d", stepd, "-N", name)
 
-    def submit(self, *words):
+    def submit(self, *words, prefix=""):
         """Run `coterie deploy slurm` and the command that it prints, and return the job's ID."""
         output = self.login.run("deploy", "slurm", *words)
         print(output)
-        return self.run(re.search(r"\bsbatch \S+\.sbatch", output)[0]).split()[-1]
+        command = re.search(r"\bsbatch \S+\.sbatch", output)[0]
+        return re.search(r"batch job (\d+)", self.run(f"{prefix} {command}"))[1]
 
     def fields(self, job):
         return dict(re.findall(r"(\w+)=(\S*)", self.run(f"scontrol show job {job}")))

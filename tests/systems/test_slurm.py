@@ -151,7 +151,8 @@ def test_a_script_sees_the_folder_and_variables_of_a_local_run(slurm, project):
     (project / "tools").mkdir()
     (project / "tools/look.py").write_text(LOOKING_SCRIPT)
     slurm.login.env["LR"] = "0.01"
-    job = slurm.submit("tools/look.py", "--nodes=2", "--memory=1Gi")
+    interactive_job = "srun --ntasks=1 --mem-per-cpu=100"  # The batch job inherits its variables.
+    job = slurm.submit("tools/look.py", "--nodes=2", "--memory=1Gi", prefix=interactive_job)
     assert slurm.await_end(job) == "COMPLETED"
     first, second = ((project / f"seen-{rank}.txt").read_text() for rank in range(2))
     assert first == second

@@ -8,6 +8,7 @@ import re
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from importlib import metadata
 from pathlib import Path
 
 from coterie.config.job import Job
@@ -40,13 +41,25 @@ class Allocation:
         """Return the memory of a node. Slurm gives all nodes what the coordinator's node needs."""
         return max(1, self.gpus) * plan.needs.memory_bytes + plan.coordinator_bytes.value
 
-    def describe(self, plan: Plan) -> str:
+    @property
+    def sets_memory(self) -> bool:
+        """Whether the user's own options request the memory."""
+        return any(re.match(r"(--)?mem(=|-per-)", each) for each in self.options)
+
+    def describe(self, plan: Plan) -> Iterator[str]:
         """Say what each node must have, and why."""
-        return (
-            f"Nodes: {plan.num_agents // max(1, self.gpus)}, each with "
-            f"{format_bytes(self.node_bytes(plan))} of memory for its agents and the coordinator, "
-            "because Slurm allocates the same amount on every node."
+        memory = format_bytes(self.node_bytes(plan))
+        yield (
+            f"Nodes: {plan.num_agents // max(1, self.gpus)}, each with {memory} of memory for its "
+            "agents and the coordinator, because Slurm allocates the same amount on every node."
         )
+        if self.sets_memory:
+            yield f"Warning: --sbatch replaces that request. Check that each node gets {memory}."
+        if self.gpus and metadata.version("torch").endswith("+cpu"):
+            yield (
+                "Warning: this environment has PyTorch for CPUs, so the agents will fail. Install "
+                "a build for your GPUs before you submit the job."
+            )
 
 
 @dataclass(frozen=True)
@@ -67,6 +80,7 @@ def slurm_files(plan: Plan, allocation: Allocation, places: Places) -> dict[str,
         raise JobError(unsupported("federation/cluster"))
     directives = [f"--job-name={job.name}", *_directives(plan, allocation)]
     variables = {**vars(places), "code": job.root, "memory_bytes": plan.limit_bytes or ""}
+    variables["device"] = "cuda" if allocation.gpus else ""
     job_text = plan.job_text(job.root)
     variables["job_digest"] = hashlib.sha256(job_text.encode()).hexdigest()[:16]
     lines = [
@@ -84,8 +98,7 @@ def _directives(plan: Plan, allocation: Allocation) -> Iterator[str]:
     memory_bytes = allocation.node_bytes(plan)
     yield from (f"--nodes={plan.num_agents // per_node}", f"--ntasks-per-node={per_node}")
     yield f"--cpus-per-task={plan.needs.cores}"
-    # sbatch rejects --mem beside --mem-per-cpu or --mem-per-gpu.
-    if not any(each.removeprefix("--").startswith("mem-per-") for each in allocation.options):
+    if not allocation.sets_memory:  # sbatch rejects --mem beside --mem-per-cpu or --mem-per-gpu.
         yield f"--mem={math.ceil(memory_bytes / MIB)}M"
     if allocation.gpus:
         yield f"--gpus-per-node={allocation.gpus}"
@@ -95,7 +108,8 @@ def _directives(plan: Plan, allocation: Allocation) -> Iterator[str]:
         found = re.fullmatch(r'(?:--)?([a-z][-a-z]+)(?:=([^"\\]+))?', option)
         if not found or not option.isprintable():
             raise JobError(
-                f"{option!r} is not valid for --sbatch. Give a long option such as partition=gpu."
+                f"{option!r} is not valid for --sbatch. Give a long option such as partition=gpu, "
+                "without double quotes or backslashes."
             )
         yield f'--{found[1]}="{found[2]}"' if found[2] else f"--{found[1]}"
 

@@ -38,6 +38,9 @@ agent() {
   if ((${#gpus[@]} > 1)); then
     export CUDA_VISIBLE_DEVICES=${gpus[SLURM_LOCALID % ${#gpus[@]}]}
   fi
+  if [[ $device ]]; then # An agent that cannot use its GPU must fail, and not train on the CPU.
+    export COTERIE_DEVICE=${COTERIE_DEVICE:-$device}
+  fi
   if [[ $SLURMD_NODENAME != "$first_node" && $SLURM_LOCALID == 0 ]]; then
     requeue_after_loss_of "$first_node" &>/dev/null &
     watcher=$!
@@ -69,7 +72,9 @@ stop() {
 trap 'stop "${stopped_by:-time-limit}"' USR1
 trap 'stop slurm' TERM # Slurm ends the job, and decides itself whether to requeue it.
 
-definitions="$(declare -p job host port first_node; declare -f requeue_after_loss_of agent)"
+# A job that is submitted from another job inherits these, and srun would fail on them.
+unset SLURM_MEM_PER_{CPU,GPU,NODE} "${!SLURM_CPU_BIND@}"
+definitions="$(declare -p job host port first_node device; declare -f requeue_after_loss_of agent)"
 # Neither a lost node nor a failed task ends the other agents.
 srun --export=ALL --no-kill --kill-on-bad-exit=0 --wait=0 --label \
   --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c "$definitions; agent \"\$@\"" agent \

@@ -26,6 +26,7 @@ def test_no_key_gets_into_an_image_of_the_code(tmp_path):
             "/app/data/": ["data"],
             "/app/ops/": ["ops/notes"],
         }
+    assert "except for hidden files" in (out / "README.md").read_text()
 
 
 def test_an_image_gets_of_a_run_only_what_serving_needs(tmp_path):

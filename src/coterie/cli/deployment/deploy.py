@@ -5,9 +5,10 @@ from __future__ import annotations
 import shlex
 import shutil
 import sys
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -22,6 +23,9 @@ from coterie.cli.help_screen import Command, Group
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import AsJson, command_output
 from coterie.errors import EXIT_FAILED, JobError
+
+if TYPE_CHECKING:
+    from coterie.runs.folder.job_runs import JobRuns
 
 CHECK_PACKAGES = ("kubernetes_validate", "celpy", "orjson", "prometheus_client")
 
@@ -188,18 +192,10 @@ def slurm(
         if options.force:  # Without it, only generated files are replaced.
             check_outputs([out / name for name in files], [path])
         write_folder(out, lambda keys: files, (), options.force)
-        run = JobRuns(plan.job, out / "job.yaml", places.runs).to_continue()
-        state = f"in {places.runs} is new"
-        if run and run.exists():
-            state = (
-                f"{run} already exists and will be resumed, unless it has finished. For a new run, "
-                "add --set name=NAME"
-            )
         lines = [
-            *plan.describe(),
-            allocation.describe(plan),
+            *dict.fromkeys([*plan.describe(), *allocation.describe(plan), *_slurm_warnings(out)]),
             f"Every node must be able to read {places.folder}, {job.root} and {places.python}.",
-            f"The run {state}.",
+            _describe_run(JobRuns(plan.job, out / "job.yaml", places.runs)),
             "Until this job has ended, give other jobs another --out.",
             f"The job writes its own files in {places.working_folder}, and gets the environment "
             "variables that are set when you submit it.",
@@ -207,3 +203,26 @@ def slurm(
             f"Submit it with: sbatch {shlex.quote(str(out / SCRIPT_FILE))}",
         ]
         write_output({"folder": str(out), "files": list(files)}, lines)
+
+
+def _describe_run(runs: JobRuns) -> str:
+    """Say whether the job will start a new run, so that the user need not wait to find out."""
+    from coterie.runs.folder.run_folder import finished_summary
+
+    folder = runs.to_continue()
+    if folder is None or not folder.exists():
+        return f"The run in {runs.runs} is new."
+    remedy = "For a new run, add --set name=NAME."
+    if finished_summary(folder, runs.job) is not None:
+        return f"Warning: the run {folder} has finished, so the job will train nothing. {remedy}"
+    return f"The run {folder} already exists and will be resumed. {remedy}"
+
+
+def _slurm_warnings(out: Path) -> list[str]:
+    """Check the written batch script, because --sbatch can contradict the plan."""
+    from coterie.deploy.check.batch_script import check_batch_script
+    from coterie.deploy.slurm import SCRIPT_FILE
+
+    with suppress(JobError):  # sbatch knows more ways to write a number than the check does.
+        return [f"Warning: {each}" for each in check_batch_script(out / SCRIPT_FILE, None)]
+    return []

@@ -151,7 +151,10 @@ def _common_facts(settings: Settings) -> Iterator[str]:
         names = ", ".join(settings.secrets)
         yield f"Variables: the pods get those in these Secrets, which have to exist: {names}."
     elif settings.using != "kubeedge":
-        yield "Variables: the pods get none from your shell. Use --secret for HF_TOKEN or others."
+        yield (
+            "Variables: the pods get none from your shell or from a .env file. Use --secret for "
+            "HF_TOKEN or others."
+        )
     yield "Keys: keep keys/ and secret.yaml secret. Git ignores them."
     if settings.using == "kuberay":
         yield (

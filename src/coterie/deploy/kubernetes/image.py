@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import coterie
-from coterie.deploy.kubernetes.conventions import USER_ID
+from coterie.deploy.kubernetes.conventions import CODE, USER_ID
 from coterie.deploy.kubernetes.environment import TORCH_INDEX, Environment
 from coterie.deploy.output_folder import RECORD_FILE
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -86,6 +86,11 @@ class Image:
     def describe(self) -> Iterator[str]:
         """Say what the image installs, and what it lacks."""
         yield from self.environment.describe()
+        for folder in (each.folder for each in self.contexts if each.target == CODE):
+            yield (
+                f"Files: the image gets everything in {folder}, except for hidden files, *.key "
+                "files, runs, deployments and virtual environments."
+            )
         if links := [str(path) for each in self.contexts for path in each.omitted_links]:
             yield (
                 "Warning: the image lacks the links that lead out of your code "
