@@ -18,6 +18,8 @@ LOCKFILE_FAIL_IMMEDIATELY, LOCKFILE_EXCLUSIVE_LOCK = 0x1, 0x2
 ERROR_LOCK_VIOLATION = 33
 # Nobody can read a locked byte, so the locks lie beyond the content of their files.
 LOCK_OFFSET_BYTES = 1 << 30
+LONG_PATH_PREFIX = "\\\\?\\"
+LONG_SHARE_PREFIX = "\\\\?\\UNC\\"
 
 
 class _Overlapped(ctypes.Structure):
@@ -82,7 +84,21 @@ def make_junction(folder: Path, link: Path) -> None:
     variables = {**os.environ, "COTERIE_LINK": str(link), "COTERIE_FOLDER": str(folder)}
     command = 'cmd /d /v:off /c mklink /J "%COTERIE_LINK%" "%COTERIE_FOLDER%"'
     if subprocess.run(command, env=variables, capture_output=True).returncode:
-        raise OSError(f"Cannot link to {folder}. Set --runs to a folder on an NTFS drive.")
+        raise OSError(
+            f"Windows cannot create a junction to {folder}. Keep the project and its runs on a "
+            "local NTFS drive, or turn on Developer Mode in the settings of Windows."
+        )
+
+
+def plain_path(path: str) -> str:
+    r"""Remove the prefix for long paths, with which Windows reports the target of a link.
+
+    >>> print(plain_path(r"\\?\C:\data"), plain_path(r"\\?\UNC\server\share"))
+    C:\data \\server\share
+    """
+    if path.startswith(LONG_SHARE_PREFIX):
+        return "\\\\" + path.removeprefix(LONG_SHARE_PREFIX)
+    return path.removeprefix(LONG_PATH_PREFIX)
 
 
 def _handle(descriptor: int) -> ctypes.c_void_p:

@@ -16,7 +16,7 @@ from coterie.pool.queue import Entry, Queue
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.overview import delete_run
 from coterie.runs.folder.written_files import RECORDS_FOLDER
-from coterie.workspaces import roles, tree
+from coterie.workspaces import file_links, roles, tree
 from coterie.workspaces.tree import JOB_MARK, SNAPSHOT_NAME, Item
 
 
@@ -136,12 +136,13 @@ def _delete_code(queue: Queue, run: Path, root: str, with_files: bool = False) -
         is_copied = roles.is_code(name, item) or roles.is_configuration(name, item)
         return is_copied and item.mtime_ns <= mark.mtime_ns
 
+    file_links.remove_all(code)
     return _prune(code, lambda n, item: with_files or item.kind == "link" or is_frozen(n, item))
 
 
 def _prune(folder: Path, is_spare: Callable[[str, Item], bool]) -> list[Path]:
     """Delete a folder's spare files without following links. Return it if anything is left."""
-    if folder.is_symlink():
+    if tree.is_link(folder):
         return [folder]
     shutil.rmtree(folder / "__pycache__", ignore_errors=True)
     for name, item in reversed(tree.scan(folder).items()):

@@ -10,6 +10,7 @@ from pydantic import BaseModel
 
 from coterie.machine.files.written_paths import report_writes
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
+from coterie.workspaces.arguments import pattern_of
 from coterie.workspaces.startup import sitecustomize
 
 LOCATION_FILE = "location.json"
@@ -38,8 +39,10 @@ class Location(BaseModel, frozen=True):
         """Make the absolute paths in an argument or a variable lead into the workspace."""
         if not self.roots:
             return text
-        pattern = rf"(?<![\w.-])({'|'.join(map(re.escape, self.roots))})(?=$|[/\\:;,\]'\"]| -)"
-        return re.sub(pattern, lambda found: str(self.path / self.roots[found[0]]), text)
+        choices = "|".join(f"({pattern_of(path)})" for path in self.roots)
+        places = [str(self.path / name) for name in self.roots.values()]
+        pattern = rf"(?<![\w.-])(?:{choices})(?=$|[/\\:;,\]'\"]| -)"
+        return re.sub(pattern, lambda found: places[(found.lastindex or 1) - 1], text)
 
 
 def observe_job(is_agent: bool) -> None:

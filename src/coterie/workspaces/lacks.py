@@ -66,13 +66,13 @@ class Lacks:
     def outside(self, findings: Findings) -> Iterator[str]:
         """Yield the paths outside the workspace at which the user's machine has something else."""
         plan = self._home.plan
-        runs = [name_of(self._home.run), plan.snapshot]
+        runs = [plan.name_of(self._home.run), plan.snapshot]
         for path in (*findings.absent_outside, *findings.read_outside):
             here = _path_at_home(path)
             if not here or findings.stamps.get(path) == stamp_of(os.path.realpath(here)):
                 continue
-            is_ours = is_within(name_of(here), [*plan.roots, name_of(plan.store)])
-            if is_within(name_of(here), runs) or _is_installed(here):
+            is_ours = is_within(plan.name_of(here), [*plan.roots, plan.name_of(plan.store)])
+            if is_within(plan.name_of(here), runs) or _is_installed(here):
                 continue
             if is_ours or not _is_of_machine(path):
                 yield path
@@ -87,7 +87,8 @@ class Lacks:
 
     def _is_lacking(self, name: str) -> bool:
         home = self._home
-        if name in self.received or _is_of_tool(name) or is_within(name, [name_of(home.run)]):
+        run = home.plan.name_of(home.run)
+        if name in self.received or _is_of_tool(name) or is_within(name, [run]):
             return False
         if name in home.state.initial:
             return True
@@ -95,6 +96,15 @@ class Lacks:
         above = next((each for each in parents_of(name) if each in home.state.initial), "")
         is_linked = above and home.state.initial[above].kind == "link"
         return bool(is_linked) and above not in self.received and path_of(name).exists()
+
+
+def unlinked_files(home: HomeWorkspace, findings: Findings) -> set[str]:
+    """Return the files above the project that a job has missed in its workspace at home."""
+    above = {each for root in home.plan.roots for each in parents_of(root)}
+    names = {name for name in findings.absent if name.rpartition("/")[0] in above}
+    for folder in above.intersection(findings.listed):
+        names |= {f"{folder}/{path.name}" for path in path_of(folder).glob("*")}
+    return {n for n in names - home.state.initial.keys() if path_of(n).is_file()}
 
 
 def _is_of_machine(path: str) -> bool:

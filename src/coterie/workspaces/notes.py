@@ -93,6 +93,18 @@ NOTES = {
         "It has linked {names} to a path on {machine} that the project cannot have, so that is a "
         f"copy or is missing. Link to files in the project, or {AT_HOME}."
     ),
+    "refused_link": (
+        "It has created the link {names} on {machine}. That link is missing here, because Windows "
+        "allows links to files only in Developer Mode. Turn that on, or let the job write a copy."
+    ),
+    "copied_data": (
+        "Its workspace had a copy of {names}, because Windows allowed no link. To avoid that, turn "
+        "on Developer Mode, or set COTERIE_WORKSPACES to a folder on the project's drive."
+    ),
+    "unlinked": (
+        "It has looked for {names}, which its workspace lacked because Windows allows links to "
+        "files only in Developer Mode. Turn that on, or name such files with --input."
+    ),
     "broken_path": (
         "The paths in {names} lead into its workspace on {machine}, which has been deleted. Store "
         f"relative paths, or {AT_HOME}."
@@ -143,7 +155,7 @@ NOTES = {
 }
 INCOMPLETE = (
     *("not_delivered", "unseen", "moved", "taken", "set_aside", "left_outside"),
-    *("broken_link", "broken_path", "removed_link", "outdated", "pipe"),
+    *("broken_link", "refused_link", "broken_path", "removed_link", "outdated", "pipe"),
 )
 LACKING = ("lacked", "lacked_outside", "variable", "git", "version", "unobserved", "interrupted")
 Differences = dict[str, dict[str, list[str]]]  # the names for each note and machine

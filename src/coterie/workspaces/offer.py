@@ -24,7 +24,7 @@ from coterie.workspaces.messages import (
     is_valid_name,
 )
 from coterie.workspaces.plan import Division
-from coterie.workspaces.tree import is_within, name_of, parents_of, path_of
+from coterie.workspaces.tree import is_within, parents_of, path_of
 
 NO_CODE = "Let that machine join with --accept-code."
 
@@ -41,7 +41,7 @@ class WorkspaceOffer:
         self.blocks = BlockServer()
         self.common = Admission(
             roots={str(path_of(name)): name for name in plan.roots},
-            search_path=[*map(name_of, plan.packages.search_path)],
+            search_path=[*map(plan.name_of, plan.packages.search_path)],
             words=[*words],
             name=home.run.name,
             packages=plan.packages,
@@ -66,7 +66,9 @@ class WorkspaceOffer:
         )
 
     def for_home(self) -> Admission:
-        values = {"python": self._plan.python, "path": str(self._home.path)}
+        values: dict[str, object] = {"python": self._plan.python, "path": str(self._home.path)}
+        # On Windows, a workspace may lack the files in the folders above the project.
+        values["has_reads"] = os.name == "nt" and self._plan.is_script
         return self.common.model_copy(update=values | {"variables": json.dumps(self._variables)})
 
     def for_other(self, machine: Application) -> Admission:
@@ -117,6 +119,8 @@ class WorkspaceOffer:
         differing = self._differing(machine)
         if obstacle := plan.obstacle or self._home.state.obstacle:
             return obstacle
+        if plan.posix_obstacle and machine.place.startswith("/"):
+            return plan.posix_obstacle
         if needed:
             return f"It might read {plan.shown(needed)}. {plan.how_to_send}"
         if names := name_files(differing.intersection(plan.needed_variables)):

@@ -16,7 +16,16 @@ from coterie.machine.files.atomic_file import atomic_write
 from coterie.transport.fetch.shared_folder import name_files
 from coterie.workspaces import roles
 from coterie.workspaces.packages import Packages
-from coterie.workspaces.tree import Item, Tree, is_within, name_of, parents_of, path_of
+from coterie.workspaces.tree import (
+    Item,
+    Tree,
+    is_quoted,
+    is_within,
+    name_of,
+    parents_of,
+    path_of,
+    quoted_name,
+)
 
 FOLDER_VARIABLE = "COTERIE_WORKSPACES"
 OUTSIDE = ".outside"  # holds files by their whole names, in a folder that mirrors the project
@@ -61,6 +70,7 @@ class Plan(BaseModel, frozen=True):
     outputs: set[str] = set()  # of earlier jobs when it was submitted, if it is a Python process
     warning: str = ""
     obstacle: str = ""  # why no other machine can run it
+    posix_obstacle: str = ""  # why only machines with Windows can run it
 
     @property
     def is_script(self) -> bool:
@@ -85,6 +95,11 @@ class Plan(BaseModel, frozen=True):
             "The --input of a folder leaves out private files, hidden folders and links that leave "
             "it. Name each with its own --input, or name only what the job reads."
         )
+
+    def name_of(self, path: str | Path) -> str:
+        """Return the name of a path. A stored job keeps the form of names that its files have."""
+        name = name_of(path)
+        return quoted_name(name) if is_quoted(self.folder) else name
 
     def relative(self, name: str) -> str:
         """Return a file's path relative to the job's working folder."""
@@ -147,7 +162,7 @@ class Plan(BaseModel, frozen=True):
 
     def inner_target(self, name: str) -> str:
         """Return the name to which a link of the project leads, or "" if it leads outside."""
-        target = name_of(os.path.realpath(path_of(name)))
+        target = self.name_of(os.path.realpath(path_of(name)))
         return target if is_within(target, self.roots) else ""
 
     def variables(self) -> dict[str, str]:

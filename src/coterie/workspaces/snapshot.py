@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie.runs.folder.written_files import key_of
-from coterie.workspaces import roles, tree
+from coterie.workspaces import file_links, roles, tree
 from coterie.workspaces.plan import OUTSIDE, Plan, place_in
 from coterie.workspaces.tree import JOB_MARK, Tree, is_within, parents_of, path_of
 
@@ -54,14 +54,61 @@ def write_snapshot(plan: Plan, frozen: Collection[str], linked_runs: Collection[
             is_run = folder == runs != plan.root and entry not in linked_runs
             is_copied = name in folders or name in frozen
             if not (is_run or is_copied or name == plan.snapshot):
-                tree.link(path_of(name), place_in(snapshot, plan.top, name))
+                link_to_project(plan, name)
+
+
+def link_to_project(plan: Plan, name: str) -> None:
+    """Make a name in the snapshot lead to the project's file or folder, without ever copying it.
+
+    Where Windows refuses a symbolic link to a file, the snapshot gets a hard link. That would keep
+    the content of a deleted file among the runs, so private files get none. Neither do the files
+    of a command, which runs in its workspace and leaves no model.
+    """
+    snapshot = path_of(plan.snapshot)
+    source, place = path_of(name), place_in(snapshot, plan.top, name)
+    try:
+        tree.link(source, place)
+    except tree.FileLinkError as refusal:
+        if plan.kind == "command" or roles.PRIVATE.search(name) or not source.is_file():
+            return
+        try:
+            file_links.add(snapshot, source, place)
+        except OSError:  # The runs are on another drive, or the drive has no hard links.
+            raise refusal from None
+
+
+def describe_missing_links(plan: Plan, project: Tree) -> list[str]:
+    """Return a warning for each way in which a snapshot has to do without symbolic links."""
+    if not plan.snapshot or plan.kind == "command":
+        return []
+    snapshot = path_of(plan.snapshot)
+    start = f"Without Windows' Developer Mode, {plan.relative(plan.snapshot)}"
+    warnings = []
+    linked = [f"{plan.top}/{each}" for each in file_links.present(snapshot)]
+    if names := plan.shown(each for each in linked if not roles.OF_TOOL.search(each)):
+        warnings.append(
+            f"{start} has hard links to {names}. They keep their content if you delete or replace "
+            "these files after the job has started."
+        )
+    absent = []
+    for name, item in project.items():
+        place = place_in(snapshot, plan.top, name)
+        is_private = item.kind == "file" and roles.PRIVATE.search(name)
+        if is_private and place.parent.is_dir() and not os.path.lexists(place):
+            absent.append(name)
+    if absent and plan.kind == "task":  # A script's code runs in its workspace, which has them.
+        warnings.append(
+            f"{start} has no link to {plan.shown(absent)}. The job's code finds private files in "
+            "its working folder, but not through `__file__`."
+        )
+    return warnings
 
 
 def read_snapshot(plan: Plan) -> dict[str, Path]:
     """Return the frozen files by their names."""
     files = {}
     for folder in (path_of(plan.snapshot), private_snapshot(plan)):
-        for path, item in tree.scan(folder).items():
+        for path, item in file_links.scan(folder).items():
             if item.kind == "file" and path != JOB_MARK:
                 first, _, rest = path.partition("/")
                 files[rest if first == OUTSIDE else f"{plan.top}/{path}"] = folder / path

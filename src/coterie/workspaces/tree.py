@@ -1,7 +1,8 @@
 """Lists and copies the files of projects and workspaces.
 
 A file's name is its absolute path on the user's machine, without the first slash. Every workspace
-repeats that whole path, so that `../data` and packages beside the project keep their places.
+repeats that whole path, so that `../data` and packages beside the project keep their places. On
+Windows, a name begins with its drive, as in `C/Users/me/project`.
 """
 
 from __future__ import annotations
@@ -17,16 +18,19 @@ from typing import Literal, NamedTuple
 from urllib.parse import quote, unquote
 
 from coterie.config.project_files import ENVIRONMENT_MARKS, PACKAGE_FOLDERS
+from coterie.errors import JobError
 from coterie.machine import windows
 from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE
 from coterie.runs.folder.written_files import JOINED_FOLDER
 
-SKIPPED = ("__pycache__", JOINED_FOLDER)
+LINKS_FILE = ".coterie-links"  # records the hard links that stand for symbolic links
+SKIPPED = ("__pycache__", JOINED_FOLDER, LINKS_FILE)
 MAX_MERGED_BYTES = 64 << 20
 JOB_MARK = ".coterie-job"  # in the folders with a job's code and files
 TOOL_FOLDERS = re.compile(
     r"\.(git\w*|hg|svn|dvc|venv|idea|vscode|[tn]ox|\w+_cache|ipynb_checkpoints)"
 )
+QUOTED_DRIVE = re.compile(r"[A-Za-z]%3A(/|$)|%5C%5C")
 SNAPSHOT_NAME = re.compile(r".+\.code(-\d+)?")
 TOOL_MARKS = {*ENVIRONMENT_MARKS, JOB_MARK, "queue.sqlite"}
 
@@ -50,16 +54,52 @@ class Item(NamedTuple):
 Tree = dict[str, Item]
 
 
+class FileLinkError(JobError, OSError):
+    """Windows has refused a symbolic link to a file, for which no junction can stand in."""
+
+
 def name_of(path: str | Path) -> str:
     """Return the name of a path on the user's machine."""
     path = Path(os.path.abspath(path))
-    return "/".join(filter(None, [quote(path.drive, safe=""), *path.parts[1:]]))
+    return "/".join(filter(None, [name_of_drive(path.drive), *path.parts[1:]]))
 
 
 def path_of(name: str) -> Path:
     """Return the path on the user's machine that has this name."""
-    drive, _, rest = name.partition("/")
-    return Path(f"{unquote(drive)}/{rest}" if os.name == "nt" else f"/{name}")
+    if os.name != "nt":
+        return Path(f"/{name}")
+    first, _, rest = name.partition("/")
+    return Path(f"{drive_of(first)}/{rest}")
+
+
+def name_of_drive(drive: str) -> str:
+    r"""Return the folder that stands for a drive or a network share in a workspace.
+
+    >>> name_of_drive("c:"), name_of_drive(r"\\server\share")
+    ('C', '++server+share')
+    """
+    drive = windows.plain_path(drive)
+    if drive.endswith(":"):
+        return drive.removesuffix(":").upper()
+    return drive.replace("\\", "+")  # The names of servers and shares cannot contain a plus sign.
+
+
+def drive_of(first: str) -> str:
+    """Return the drive for which the first part of a name stands, also in its quoted form."""
+    if is_quoted(first):
+        return unquote(first)
+    return f"{first}:" if len(first) == 1 else first.replace("+", "\\")
+
+
+def is_quoted(name: str) -> bool:
+    """Check for a name as releases up to 0.22 stored it on Windows, such as `C%3A/project`."""
+    return bool(QUOTED_DRIVE.match(name))
+
+
+def quoted_name(name: str) -> str:
+    """Return a name as releases up to 0.22 stored it on Windows."""
+    first, slash, rest = name.partition("/")
+    return quote(drive_of(first), safe="") + slash + rest
 
 
 def is_within(name: str, folders: Iterable[str]) -> bool:
@@ -89,6 +129,12 @@ def item_at(path: str | Path) -> Item | None:
     return Item(
         "file", found.st_size, found.st_mtime_ns, found.st_ino, is_executable, mode_of(found)
     )
+
+
+def is_link(path: Path) -> bool:
+    """Check for a symbolic link or a junction. `Path.is_symlink` does not find junctions."""
+    item = item_at(path)
+    return item is not None and item.kind == "link"
 
 
 def mode_of(found: os.stat_result) -> int | None:
@@ -123,7 +169,7 @@ def scan(folder: str | Path, prefix: str = "") -> Tree:
 def scan_project(roots: Iterable[str], max_files: int, own_run: str = "") -> Tree:
     """List a project, without the contents of tools' folders, other runs and large datasets."""
     tree: Tree = {}
-    hidden_at_home = f"{name_of(os.path.expanduser('~'))}/."
+    home = Path(os.path.abspath(os.path.expanduser("~")))
 
     def add(path: str, name: str, is_root: bool) -> int:
         if (item := item_at(path)) is None:
@@ -132,7 +178,7 @@ def scan_project(roots: Iterable[str], max_files: int, own_run: str = "") -> Tre
         if item.kind != "folder":
             return 1
         entries = {*os.listdir(path)} if os.access(path, os.R_OK | os.X_OK) else {JOB_MARK}
-        is_setting = name.startswith(hidden_at_home) and "/" not in name[len(hidden_at_home) :]
+        is_setting = os.path.basename(path).startswith(".") and Path(path).parent == home
         if not (is_root or name == own_run) and (is_setting or _is_of_tool(name, entries)):
             tree[name] = Item("tool")
             return 1
@@ -196,42 +242,68 @@ def copy(source: Path, target: Path) -> None:
         shutil.copy2(source, target)
 
 
-def link(source: str | Path, target: Path) -> None:
-    """Make `target` lead to `source`, which may be relative to its folder."""
+def link(source: str | Path, target: Path, is_folder: bool = False) -> None:
+    """Make `target` lead to `source`, which may be relative to its folder.
+
+    Windows allows symbolic links only in Developer Mode. Without it, a folder gets a junction, and
+    a file raises `FileLinkError`. Pass `is_folder` for a folder that may not exist yet.
+    """
     target.parent.mkdir(parents=True, exist_ok=True)
     absolute = target.parent / source
+    is_folder = is_folder or absolute.is_dir()
     try:
-        target.symlink_to(source, absolute.is_dir())
-    except OSError:  # Windows allows symbolic links only in its developer mode.
-        if os.name != "nt":
+        target.symlink_to(source, is_folder)
+    except OSError:
+        if os.name != "nt" or os.path.lexists(target):
             raise
-        (windows.make_junction if absolute.is_dir() else shutil.copy2)(absolute, target)
+        if not is_folder:
+            raise FileLinkError(
+                f"The job needs a link to {absolute.name}, which Windows allows only in Developer "
+                "Mode. Turn that on in the settings of Windows."
+            ) from None
+        windows.make_junction(Path(os.path.normpath(absolute)), target)
+
+
+def read_link(path: Path) -> str:
+    """Return the path that a symbolic link or a junction holds."""
+    target = os.readlink(path)
+    return windows.plain_path(target) if os.name == "nt" else target
 
 
 def link_target(workspace: Path, name: str) -> str:
     """Return the name to which a link leads, or "" if that is outside the workspace."""
     path = workspace / name
-    target = Path(os.path.normpath(path.parent / os.readlink(path)))
+    target = Path(os.path.normpath(path.parent / read_link(path)))
     return target.relative_to(workspace).as_posix() if target.is_relative_to(workspace) else ""
 
 
-def link_within(target: str, name: str, path: Path) -> None:
+def link_within(target: str, name: str, path: Path, is_folder: bool) -> None:
     """Create the link `name` at `path`, so that it leads to the name `target` in the same tree."""
-    link(os.path.relpath(target, os.path.dirname(name)), path)
+    link(os.path.relpath(target, os.path.dirname(name)), path, is_folder)
 
 
 def remove(path: Path) -> None:
     """Delete a file, a link or an empty folder."""
-    if (item := item_at(path)) and item.kind == "folder":
+    item = item_at(path)
+    if item is None:
+        return
+    if item.kind == "folder":
         with suppress(OSError):
             path.rmdir()
-    elif os.path.lexists(path):
-        path.unlink()
+        return
+    if os.name == "nt" and item.kind == "file" and not os.access(path, os.W_OK):
+        path.chmod(stat.S_IWRITE)  # Windows does not delete read-only files.
+    path.unlink()
 
 
 def remove_workspace(path: Path) -> None:
-    """Delete a workspace, including the folders that its job has made read-only."""
+    """Delete a workspace, including what its job has made read-only."""
     shutil.rmtree(path, ignore_errors=True)
-    for folder, _, _ in os.walk(path):
-        set_mode(Path(folder), 0o700)
+    if os.name == "nt":  # There, `os.walk` would follow junctions into the project.
+        for name in scan(path):
+            with suppress(OSError):
+                remove(path / name)
+    else:
+        for folder, _, _ in os.walk(path):
+            set_mode(Path(folder), 0o700)
     shutil.rmtree(path, ignore_errors=True)
