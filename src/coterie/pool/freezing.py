@@ -24,7 +24,7 @@ from coterie.errors import JobError
 from coterie.pool.queue import Queue
 from coterie.runs.folder.find_run import reserve_folder
 from coterie.workspaces import repository, roles
-from coterie.workspaces.arguments import named_paths
+from coterie.workspaces.arguments import named_paths, pattern_of, why_only_on_windows
 from coterie.workspaces.consent import Consent, private_folder
 from coterie.workspaces.home import earlier_outputs
 from coterie.workspaces.packages import add_extras, find_packages
@@ -251,7 +251,10 @@ def _with_needs(plan: Plan, text: str, words: Sequence[str], consent: Consent) -
         for name in consent.secrets:  # The reason above would show its value in the queue.
             if outside(consent.variables()[name]):
                 values["obstacle"] = f"{name} is a path on this machine. Name it with --input."
-    if re.search(rf"{re.escape(project := str(path_of(plan.roots[0])))}(?![\w.-])", text):
+        if os.name == "nt":
+            arguments = words[1:] if plan.kind == "command" else words
+            values["posix_obstacle"] = why_only_on_windows(arguments, consent.variables())
+    if re.search(rf"{pattern_of(project := str(path_of(plan.roots[0])))}(?![\w.-])", text):
         values["warning"] = (
             f"Its files name {project}, which is the project and not the job's copy of it. Use "
             "relative paths."

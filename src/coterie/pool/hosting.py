@@ -37,7 +37,7 @@ from coterie.workspaces.offer import WorkspaceOffer
 from coterie.workspaces.overlay import installed_versions
 from coterie.workspaces.plan import place_in
 from coterie.workspaces.session import REPEAT_S, job_variables, repeat_until
-from coterie.workspaces.snapshot import private_snapshot
+from coterie.workspaces.snapshot import link_to_project, private_snapshot
 
 INCOMPLETE_FILE = "incomplete.json"  # in a job's folder, for the jobs after it
 CANCEL_S = 20.0  # in which a cancelled script must have begun to save
@@ -129,7 +129,7 @@ def create_workspace(home: HomeWorkspace, entry: Entry) -> None:
     with home.ledger() as ledger:  # Predictions in JSON would count as frozen configuration.
         for path in entry.submission.batch_outputs:
             if stamp := tree.stamp_at(Path(path)):
-                ledger.setdefault(tree.name_of(path), Delivered(stamp, stamp, "", ""))
+                ledger.setdefault(plan.name_of(path), Delivered(stamp, stamp, "", ""))
     home.create()
     if plan.is_script or not entry.submission.after_jobs:
         return
@@ -142,7 +142,7 @@ def create_workspace(home: HomeWorkspace, entry: Entry) -> None:
             is_in_snapshot = place.parent.is_dir() and place.parent.resolve() == place.parent
             if is_wanted and is_in_snapshot and not tree.SNAPSHOT_NAME.fullmatch(place.name):
                 tree.remove(place)
-                tree.link(tree.path_of(name), place)
+                link_to_project(plan, name)
 
 
 def _checked(host: WorkspaceHost, exit_code: int, text: str, problem: str) -> Result:

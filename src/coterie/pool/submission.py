@@ -37,6 +37,7 @@ from coterie.runs.log.event_text import printable
 from coterie.transport.fetch.shared_folder import name_files
 from coterie.workspaces.consent import Consent
 from coterie.workspaces.roles import CODE, is_code
+from coterie.workspaces.snapshot import describe_missing_links
 from coterie.workspaces.tree import SNAPSHOT_NAME, path_of
 
 
@@ -207,6 +208,7 @@ def describe_offer(job: Job, frozen: Frozen) -> list[str]:
         lines.append("Ranks on different machines need a barrier to read each other's files.")
     warnings = [
         plan.warning,
+        *describe_missing_links(plan, frozen.project),
         *(ignored_settings(in_pool(job, 1)) if plan.kind != "command" else ()),
     ]
     lines += [f"{WARNING_PREFIX}{text}" for text in warnings if text]

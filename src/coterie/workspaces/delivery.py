@@ -276,10 +276,9 @@ def _record(home: HomeWorkspace, name: str, item: Item, ledger: Ledger) -> None:
 
 
 def _has_same_content(source: Path, target: Path) -> bool:
-    if source.is_symlink() or target.is_symlink():
-        return (
-            source.is_symlink() and target.is_symlink() and source.readlink() == target.readlink()
-        )
+    if tree.is_link(source) or tree.is_link(target):
+        are_links = tree.is_link(source) and tree.is_link(target)
+        return are_links and source.readlink() == target.readlink()
     return source.is_file() and target.is_file() and filecmp.cmp(source, target, shallow=False)
 
 
@@ -316,8 +315,8 @@ def _is_linked_file(home: HomeWorkspace, name: str) -> bool:
 
 
 def _follow_rename(home: HomeWorkspace, name: str) -> bool:
-    source = tree.name_of(os.readlink(home.path / name))
-    if source not in home.state.project or os.path.islink(home.path / source):
+    source = home.plan.name_of(tree.read_link(home.path / name))
+    if source not in home.state.project or tree.is_link(home.path / source):
         return False
     if home.state.initial[source].kind != "link" or not path_of(source).exists():
         return False

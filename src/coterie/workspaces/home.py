@@ -19,12 +19,12 @@ from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.folder.find_run import OWN_FILES, reserve_folder
 from coterie.runs.folder.written_files import RECORDS_FOLDER, RUN_ENTRIES, key_of
 from coterie.transport.fetch.files import link_or_copy
-from coterie.workspaces import snapshot, tree
+from coterie.workspaces import file_links, snapshot, tree
 from coterie.workspaces.notes import Differences, sentences
 from coterie.workspaces.plan import Plan, place_in
 from coterie.workspaces.stored_paths import Relocation, is_binary, mentions, path_in
 from coterie.workspaces.stored_records import StoredRecords
-from coterie.workspaces.tree import Item, Tree, is_within, name_of, parents_of, path_of, stamp_at
+from coterie.workspaces.tree import Item, Tree, is_within, parents_of, path_of, stamp_at
 
 
 class Delivered(NamedTuple):
@@ -90,7 +90,7 @@ class HomeWorkspace:
         self.run = run
         self.kept = kept  # the folder in which the job's files stay
         self.path = Path(plan.store, plan.id)
-        self._run_name = name_of(run.resolve())
+        self._run_name = plan.name_of(run.resolve())
         self._state_path = self.path.with_suffix(".json")
         self.state = State()
         with suppress(FileNotFoundError):
@@ -119,7 +119,7 @@ class HomeWorkspace:
         """Return what the job has written or deleted."""
         if not (self.state.initial and self.path.is_dir()):
             return {}
-        found = tree.changes(self.state.initial, tree.scan(self.path))
+        found = tree.changes(self.state.initial, file_links.scan(self.path))
         found.pop(f"{self.plan.roots[0]}/.git/index", None)  # Even `git status` rewrites it.
         return found
 
@@ -173,14 +173,18 @@ class HomeWorkspace:
                     if ledger[name].job == self.plan.id:
                         tree.remove(path_of(name))
                         del ledger[name]
+                file_links.refresh(path_of(self.plan.snapshot))
+                file_links.remove_all(self.path)
                 for name, item in reversed(tree.scan(self.path).items()):
                     if item.kind == "folder":
                         shutil.rmtree(self.path / name / "__pycache__", ignore_errors=True)
                     if name != self.plan.folder:  # The run's processes are working in it.
                         tree.remove(self.path / name)
                 self._fill(self._choose_files(ledger))
-            self.state.initial = tree.scan(self.path)
+            self.state.initial = file_links.scan(self.path)
             self.save()
+        except tree.FileLinkError:
+            raise
         except OSError as error:
             raise JobError(
                 f"Cannot create the job's workspace: {error}. Free some space, or set "
@@ -232,23 +236,29 @@ class HomeWorkspace:
     def _fill(self, frozen: dict[str, Path]) -> None:
         plan = self.plan
         room_bytes = min(plan.max_bytes, shutil.disk_usage(self.path.parent).free // 4)
+        refused = []
         for name, item in sorted(self.state.project.items(), key=lambda each: each[1].num_bytes):
             source, path = frozen.get(name) or path_of(name), self.path / name
             room_bytes -= item.num_bytes
             if item.kind == "folder":
                 path.mkdir(parents=True, exist_ok=True)
             elif item.kind == "link" and (target := plan.inner_target(name)):
-                tree.link_within(target, name, path)
+                tree.link_within(target, name, path, source.is_dir())
             elif name in frozen or (
                 item.kind == "file" and room_bytes >= 0 and os.access(source, os.R_OK)
             ):
                 tree.copy(source, path)
             else:
-                tree.link(source, path)
+                try:
+                    tree.link(source, path)
+                except tree.FileLinkError:
+                    refused.append(name)
+        copied = file_links.provide(self.path, refused)
+        self.note("copied_data", [n for n in copied if self.state.project[n].kind != "tool"])
         for folder in {"", *(each for root in plan.roots for each in parents_of(root))}:
             for source in path_of(folder).glob("*"):
                 with suppress(OSError):  # It is on the way to the project, or cannot be read.
-                    if os.name != "nt" or (folder and source.is_dir()):
+                    if folder or os.name != "nt":  # On Windows, no folder lies above the drives.
                         tree.link(source, self.path / folder / source.name)
 
     def adopt_paths(self) -> None:
@@ -315,9 +325,10 @@ class HomeWorkspace:
         elif item.kind == "link":
             tree.remove(path)
             if target := tree.link_target(self.path, name):
-                tree.link_within(moved_name(target, moved), moved_name(name, moved), path)
+                target = moved_name(target, moved)
+                tree.link_within(target, moved_name(name, moved), path, source.is_dir())
             else:
-                tree.link(os.readlink(source), path)
+                tree.link(tree.read_link(source), path)
         elif may_link:
             link_or_copy(source, path)
             tree.set_mode(path, item.mode)
@@ -335,6 +346,7 @@ class HomeWorkspace:
         if any(is_binary(self.path / name) for name in self.changes()):
             mark.touch()
         self._state_path.unlink(missing_ok=True)
+        file_links.remove_all(self.path)
         tree.remove_workspace(self.path)
         if self.state.initial and (keeps_links or mark.exists()):
             for root in self.plan.roots:

@@ -16,10 +16,10 @@ from coterie.transport.fetch.endpoint import FetchError
 from coterie.workspaces import messages, notes
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.intake import Intake
-from coterie.workspaces.lacks import Lacks
+from coterie.workspaces.lacks import Lacks, unlinked_files
 from coterie.workspaces.messages import Application, Findings, Status, WorkspaceChanges
 from coterie.workspaces.offer import WorkspaceOffer
-from coterie.workspaces.tree import Tree, is_within, item_at, name_of, scan, stamp_at
+from coterie.workspaces.tree import Tree, is_within, item_at, scan, stamp_at
 
 POLL_S = 0.05
 SILENCE_S = 10.0  # after which another machine may take over
@@ -156,6 +156,7 @@ class WorkspaceHost:
             for path in findings.live_code if visitor.is_own else ():
                 if (item := item_at(os.path.expanduser(path))) and item.mtime_ns > plan.frozen_ns:
                     home.note_words("newer_code", [path])
+            home.note("unlinked", unlinked_files(home, findings))
             return
         lacks.absent_paths.update(findings.absent_outside)
         lacks.missing_modules.update(findings.missing_modules)
@@ -184,7 +185,7 @@ class WorkspaceHost:
         outside = [*lacks.outside(findings)]
         home.note_words("lacked_outside", outside, machine)
         # Declared inputs do not excuse the paths in earlier jobs' files, which work only at home.
-        ours = [*plan.roots, name_of(plan.store)]
+        ours = [*plan.roots, plan.name_of(plan.store)]
         outputs = files & {*plan.outputs, *home.state.outputs}
         declared = {name for name in outputs if is_within(name, plan.inputs)}
         needed = {
@@ -193,7 +194,7 @@ class WorkspaceHost:
             "lacked_outside": [
                 path
                 for path in outside
-                if not plan.inputs or is_within(name_of(os.path.expanduser(path)), ours)
+                if not plan.inputs or is_within(plan.name_of(os.path.expanduser(path)), ours)
             ],
         }
         for kind, names in needed.items():

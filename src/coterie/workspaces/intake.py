@@ -103,7 +103,10 @@ class Intake:
             home.note("set_aside", [name], machine)
         if entry.kind != "file" or path.is_dir():
             tree.remove(path)
-        entry.create(name, path, content, shutil.move)
+        try:
+            entry.create(name, path, content, shutil.move)
+        except tree.FileLinkError:
+            home.note("refused_link", [name], machine)
 
     def _is_safe(self, name: str, entry: Entry, content: Path) -> bool:
         """Check that a change stays in the project, and adds no code that the project lacks."""

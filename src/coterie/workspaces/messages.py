@@ -57,6 +57,7 @@ class Entry(Message, frozen=True):
     is_executable: bool = False
     mode: Mode | None = None
     target: Name | None = None
+    is_folder_link: bool = False  # Windows needs to know this before the target exists.
     is_outer_link: bool = False  # whether it stands for a link that leads out of the workspace
 
     @property
@@ -72,9 +73,11 @@ class Entry(Message, frozen=True):
             if self.mode is not None:  # Its files have yet to arrive.
                 tree.set_mode(path, self.mode | 0o700)
         elif self.target:
-            tree.link_within(self.target, name, path)
+            tree.link_within(self.target, name, path, self.is_folder_link)
         elif self.kind == "file":
             path.parent.mkdir(parents=True, exist_ok=True)
+            if os.name == "nt":  # There, `put` would write through a hard link into the project.
+                tree.remove(path)
             put(content, path)
             if self.is_executable:
                 path.chmod((mode := path.stat().st_mode) | (mode & 0o444) >> 2)
@@ -184,20 +187,21 @@ class WorkspaceChanges(Message, frozen=True):
 def entry_of(workspace: Path, name: str) -> Entry:
     """Describe a file, folder or link for sending. Links out of the workspace are followed."""
     path = workspace / name
-    if path.is_symlink() and (target := tree.link_target(workspace, name)):
-        return Entry(kind="link", target=target)
+    is_link = tree.is_link(path)
+    if is_link and (target := tree.link_target(workspace, name)):
+        return Entry(kind="link", target=target, is_folder_link=path.is_dir())
     if not (path.is_file() or path.is_dir()):
-        return Entry(kind="deleted", is_outer_link=path.is_symlink())
+        return Entry(kind="deleted", is_outer_link=is_link)
     found = path.stat()
     if path.is_dir():
-        return Entry(kind="folder", mode=tree.mode_of(found), is_outer_link=path.is_symlink())
+        return Entry(kind="folder", mode=tree.mode_of(found), is_outer_link=is_link)
     return Entry(
         kind="file",
         info=_info(path),
         mtime_ns=max(0, found.st_mtime_ns),
         is_executable=bool(found.st_mode & 0o100),
         mode=tree.mode_of(found),
-        is_outer_link=path.is_symlink(),
+        is_outer_link=is_link,
     )
 
 
