@@ -107,6 +107,7 @@ def imitate_kernel():
         ),
         UnlockFileEx=lambda handle, *rest: set_lock(handle, fcntl.F_UNLCK, False, rest[-1]),
         PeekNamedPipe=peek,
+        CreateFileW=lambda path, *_: os.open(path, os.O_RDONLY),
     )
 
 
@@ -159,7 +160,7 @@ def install():
 
     def import_module(name, package=None):
         is_runtime = name == "msvcrt"
-        runtime = types.SimpleNamespace(get_osfhandle=int)
+        runtime = types.SimpleNamespace(get_osfhandle=int, open_osfhandle=lambda handle, _: handle)
         return runtime if is_runtime else importlib.import_module(name, package)
 
     builtins.__import__ = import_without_posix

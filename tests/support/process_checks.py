@@ -5,12 +5,13 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
 
 from coterie.machine.console import standard_streams
-from coterie.machine.files import file_locks
+from coterie.machine.files import file_locks, shared_reads
 from coterie.machine.processes import child_process, signals
 from coterie.machine.processes.parent_process import die_with_parent, is_alive
 from coterie.machine.processes.process_replacement import RestartableCommand
@@ -100,6 +101,16 @@ def check_locks():
     assert not Path("lock").exists()
 
 
+def check_shared_reads():
+    Path("log.new").write_bytes(b"first\r\n")
+    change = "open('log.new', 'ab').write(b'second'); import os; os.replace('log.new', 'log')"
+    with shared_reads.open_shared(Path("log.new")) as file:
+        subprocess.run([sys.executable, "-c", change], check=True)
+        assert file.read() == b"first\r\nsecond"
+    with suppress(FileNotFoundError), shared_reads.open_shared(Path("log.new")):
+        raise AssertionError("The file was not renamed.")
+
+
 def restart_once():
     command = RestartableCommand([sys.executable, __file__, "restart_once"], {})
     command.prepare({})
@@ -117,7 +128,7 @@ def check_restart():
 
 def check_all():
     standard_streams.set_up_text_streams()
-    for check in (check_signals, check_kills, check_locks, check_restart):
+    for check in (check_signals, check_kills, check_locks, check_shared_reads, check_restart):
         check()
     print("well", "你好")
 

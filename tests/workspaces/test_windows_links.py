@@ -13,7 +13,7 @@ from coterie.machine import windows
 from coterie.pool import cleaning, freezing
 from coterie.pool.queue import Queue
 from coterie.pool.submission import command_job
-from coterie.workspaces import file_links, messages, plan, snapshot, tree
+from coterie.workspaces import file_links, foreign_names, messages, plan, snapshot, tree
 from coterie.workspaces.consent import Consent
 from coterie.workspaces.inside import Location
 from coterie.workspaces.lacks import unlinked_files
@@ -196,3 +196,14 @@ def test_a_job_with_a_backslash_in_an_argument_does_not_go_to_linux(monkeypatch)
     monkeypatch.setattr(freezing, "os", SimpleNamespace(**{**vars(os), "name": "nt"}))
     assert r"the backslash in out\last.pt" in Started(submit(r"out\last.pt")).enter()
     assert Started(submit("out/last.pt")).enter().is_dir()
+
+
+def test_a_job_that_uses_a_backslash_on_linux_starts_again_on_windows(monkeypatch):
+    job = Started(submit(), can_continue=False)
+    job.enter()
+    monkeypatch.setattr(foreign_names, "is_valid_name", {"\\", ":"}.isdisjoint)
+    job.report(absent=[job.name("hf:model")])
+    assert not job.host.must_restart
+    job.report(absent=[job.name(r"data\rows.csv")])
+    assert job.host.must_restart
+    assert r"data\rows.csv on laptop, where a backslash" in job.home.state.obstacle

@@ -16,6 +16,11 @@ EVENT_MODIFY_STATE = 0x2
 INFINITE = 0xFFFF_FFFF
 LOCKFILE_FAIL_IMMEDIATELY, LOCKFILE_EXCLUSIVE_LOCK = 0x1, 0x2
 ERROR_LOCK_VIOLATION = 33
+GENERIC_READ = 0x8000_0000
+FILE_SHARE_ALL = 0x7  # reading, writing and deleting
+OPEN_EXISTING = 3
+O_NOINHERIT = 0x80
+INVALID_HANDLE = ctypes.c_void_p(-1).value
 # Nobody can read a locked byte, so the locks lie beyond the content of their files.
 LOCK_OFFSET_BYTES = 1 << 30
 LONG_PATH_PREFIX = "\\\\?\\"
@@ -35,6 +40,7 @@ class _Overlapped(ctypes.Structure):
 def _kernel() -> Any:
     kernel = ctypes.WinDLL("kernel32", use_last_error=True)  # type: ignore[attr-defined]
     kernel.CreateEventW.restype = kernel.OpenEventW.restype = ctypes.c_void_p
+    kernel.CreateFileW.restype = ctypes.c_void_p
     return kernel
 
 
@@ -69,6 +75,17 @@ def lock_byte(descriptor: int, number: int, is_shared: bool, waits: bool) -> boo
 def unlock_byte(descriptor: int, number: int) -> None:
     """Release the lock of a byte."""
     _kernel().UnlockFileEx(_handle(descriptor), 0, 1, 0, _place(number))
+
+
+def open_shared(path: str | Path) -> int:
+    """Return a descriptor for reading, beside which others may write, rename or delete the file."""
+    access = ctypes.c_uint32(GENERIC_READ)
+    handle = _kernel().CreateFileW(str(path), access, FILE_SHARE_ALL, None, OPEN_EXISTING, 0, None)
+    if handle == INVALID_HANDLE:
+        error = ctypes.WinError(ctypes.get_last_error())  # type: ignore[attr-defined]
+        error.filename = str(path)
+        raise error
+    return int(importlib.import_module("msvcrt").open_osfhandle(handle, os.O_RDONLY | O_NOINHERIT))
 
 
 def has_data(descriptor: int) -> bool:

@@ -105,6 +105,10 @@ NOTES = {
         "It has looked for {names}, which its workspace lacked because Windows allows links to "
         "files only in Developer Mode. Turn that on, or name such files with --input."
     ),
+    "backslash": (
+        "It has used {names} on {machine}, where a backslash does not separate folders. Write "
+        f"paths with /, or {AT_HOME}."
+    ),
     "broken_path": (
         "The paths in {names} lead into its workspace on {machine}, which has been deleted. Store "
         f"relative paths, or {AT_HOME}."
@@ -157,7 +161,10 @@ INCOMPLETE = (
     *("not_delivered", "unseen", "moved", "taken", "set_aside", "left_outside"),
     *("broken_link", "refused_link", "broken_path", "removed_link", "outdated", "pipe"),
 )
-LACKING = ("lacked", "lacked_outside", "variable", "git", "version", "unobserved", "interrupted")
+LACKING = (
+    *("lacked", "lacked_outside", "variable", "git", "version", "unobserved", "interrupted"),
+    "backslash",
+)
 Differences = dict[str, dict[str, list[str]]]  # the names for each note and machine
 
 

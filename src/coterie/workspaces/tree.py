@@ -20,6 +20,7 @@ from urllib.parse import quote, unquote
 from coterie.config.project_files import ENVIRONMENT_MARKS, PACKAGE_FOLDERS
 from coterie.errors import JobError
 from coterie.machine import windows
+from coterie.machine.files.shared_reads import copy_shared
 from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE
 from coterie.runs.folder.written_files import JOINED_FOLDER
 
@@ -236,10 +237,10 @@ def is_extended(path: Path, other: Path, before: Item) -> bool:
 def copy(source: Path, target: Path) -> None:
     """Copy a file with its time and permissions."""
     try:
-        shutil.copy2(source, target)
+        copy_shared(source, target)
     except FileNotFoundError:
         target.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy2(source, target)
+        copy_shared(source, target)
 
 
 def link(source: str | Path, target: Path, is_folder: bool = False) -> None:

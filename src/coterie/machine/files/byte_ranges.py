@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from coterie.errors import CheckpointError
+from coterie.machine.files.shared_reads import open_shared
 
 
 class ByteSource(Protocol):
@@ -84,7 +85,7 @@ class ByteRange(NamedTuple):
         if isinstance(self.source, bytes):
             return self.source[self.start : self.start + self.num_bytes]
         if isinstance(self.source, Path):
-            with self.source.open("rb") as file:
+            with open_shared(self.source) as file:
                 file.seek(self.start)
                 return file.read(self.num_bytes)
         self.source.read_into(self.start, buffer := memoryview(bytearray(self.num_bytes)))
