@@ -277,7 +277,9 @@ class HomeWorkspace:
         paths = {
             path_in(p, name): str(path_of(new)) for p in places for name, new in targets.items()
         }
-        self._relocate(Relocation(paths | {f"{place}/": "/" for place in places}), [*names])
+        if os.name != "nt":  # A path on Windows begins with a drive.
+            paths |= {f"{place}/": "/" for place in places}
+        self._relocate(Relocation(paths), [*names])
 
     def _relocate(self, relocation: Relocation, names: list[str]) -> None:
         own = {self.path / name: name for name in names if not self._is_of_run(name)}

@@ -14,6 +14,7 @@ from coterie.runs.folder.written_files import key_of
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.workspaces import messages, notes
+from coterie.workspaces.foreign_names import decode_status
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.intake import Intake
 from coterie.workspaces.lacks import Lacks, unlinked_files
@@ -242,7 +243,7 @@ class WorkspaceHost:
         return admission.model_copy(update={"is_first": is_first, "has_reads": has_reads}).encode()
 
     def _on_status(self, agent: str, body: bytes) -> bytes:
-        status = Status.decode(body)
+        status, misread = decode_status(body)
         if (visitor := self.visitors.get(status.visit)) is None:
             return messages.DISMISSED
         visitor.heard_s = time.monotonic()
@@ -252,6 +253,10 @@ class WorkspaceHost:
             visitor.unsent = {name: stamp_at(self.home.path / name) for name in status.unsent}
             if status.findings != Findings():
                 self._take_findings(visitor, status.findings)
+            if misread:
+                names = [*map(self.home.plan.relative, misread)]
+                self.home.note_words("backslash", names, visitor.name)
+                self._send_home(notes.sentence("backslash", names, visitor.name))
             self.on_status(visitor.name, status)
             visitor.status = status
         return messages.DISMISSED if visitor.is_dismissed else b""

@@ -19,6 +19,7 @@ from pydantic import AfterValidator, BaseModel, NonNegativeInt, model_validator
 
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.machine.files.byte_ranges import ByteRange, read_ranges, split_ranges
+from coterie.machine.files.shared_reads import open_shared
 from coterie.transport.fetch.endpoint import FetchError
 
 BLOCK_BYTES = 1 << 20
@@ -61,7 +62,7 @@ def describe(path: Path) -> FileInfo:
 
 @functools.lru_cache(maxsize=256)
 def _describe(path: Path, num_bytes: int, version: object) -> FileInfo:
-    with path.open("rb") as file:  # An event log may grow meanwhile.
+    with open_shared(path) as file:  # An event log may grow meanwhile.
         blocks = (file.read(min(BLOCK_BYTES, rest)) for rest in range(num_bytes, 0, -BLOCK_BYTES))
         return FileInfo(num_bytes=num_bytes, blocks=tuple(map(block_hash, blocks)))
 
