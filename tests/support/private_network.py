@@ -98,11 +98,15 @@ class Host:
 
     def python(self, *arguments: object) -> Command:
         """Start Python with these arguments."""
+        return self.launch(sys.executable, *arguments)
+
+    def launch(self, *command: object) -> Command:
+        """Start a program in the working folder."""
         env = {name: os.environ[name] for name in KEPT_VARIABLES if name in os.environ}
         env |= {"HOME": str(self.home), "PYTHONPATH": str(SOURCES), "COLUMNS": "200"}
         env |= {"HF_HUB_OFFLINE": "1", "PYTHONUNBUFFERED": "1", **self.env}
         log = self.disk.with_name(f"{self.name}-{len(self.commands)}.log")
-        words = [*_enter(self.pid), "env", "-C", self.folder, sys.executable, *map(str, arguments)]
+        words = [*_enter(self.pid), "env", "-C", self.folder, *map(str, command)]
         with log.open("wb") as file:
             process = subprocess.Popen(
                 words, env=env, stdin=subprocess.DEVNULL, stdout=file, stderr=file

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import ast
+import csv
+import datetime
 import json
+import shlex
 import signal
 import subprocess
 from pathlib import Path
@@ -17,6 +20,7 @@ from tests.support.readme_steps import (
     CHINESE,
     INVITE,
     ask_server,
+    await_text,
     join_by_code,
     write_language_model,
 )
@@ -128,6 +132,53 @@ def test_a_table_is_trained_and_served(windows):
     body = {"instances": [{"age": 3, "city": "北京"}]}
     response = ask_server(windows, ["serve", "people"], "/v1/models/people:predict", body)
     assert json.loads(response)["predictions"][0]["prediction"] == "高"
+
+
+def test_the_self_test_writes_its_report(windows):
+    windows.succeed("doctor", "--self-test", "--report", "report.md")
+    assert "Windows" in (windows.folder / "report.md").read_text("utf-8")
+
+
+def test_a_forecast_is_that_of_linux(desk, windows):
+    days = [datetime.date(2024, 1, 1) + datetime.timedelta(n) for n in range(300)]
+    rows = [f"{day},{100 + n / 10 + 20 * (day.weekday() > 4)}" for n, day in enumerate(days)]
+    (desk.folder / "sales.csv").write_text("\n".join(["date,sales", *rows]))
+    train = "train", "sales.csv", "--label", "sales", "--forecast", 28
+    forecasts = {}
+    for name, machine in {"linux": desk, "windows": windows}.items():
+        assert machine.run(*train, "--name", name).code == 0
+        assert machine.run("predict", name, "--out", f"{name}.csv").code == 0
+        with (desk.folder / f"{name}.csv").open() as file:
+            forecasts[name] = {date: float(value) for date, value in [*csv.reader(file)][1:]}
+    assert len(forecasts["linux"]) == 28
+    assert forecasts["windows"] == pytest.approx(forecasts["linux"], rel=1e-3)
+
+
+@pytest.mark.parametrize("option", ["", "--agents=2", "--invite"])
+def test_the_entities_of_a_text_are_those_of_linux(desk, windows, option):
+    from tests.libraries.tiny_models import bert, save_with_words
+
+    labels = {"id2label": dict(enumerate(["O", "B-人", "B-LOC"]))}
+    save_with_words(bert("BertForTokenClassification", **labels), desk.folder / "ner")
+    lines = [f"w{n} 你好 w{n + 1} w{n + 2}" for n in range(3, 23)]
+    (desk.folder / "news.txt").write_text("\n".join(lines), "utf-8", newline="\r\n")
+    predict = "predict", "ner", "news.txt", "--outputs", "entities"
+    if option == "--invite":
+        run = windows.start(*predict, option, "--agents=0", "--listen=127.0.0.1:0", "--out=out.csv")
+        joined = desk.start(*shlex.split(await_text(run.stderr, r"(?<=coterie )join .*")))
+        assert (windows.finish(run).code, desk.finish(joined).code) == (0, 0)
+        table = (desk.folder / "out.csv").read_text("utf-8")
+    else:
+        table = windows.succeed(*predict, *option.split()).out
+    found, expected = entities_in(table), entities_in(desk.run(*predict).out)
+    assert len(found) == len(lines)
+    assert any(expected)
+    assert found == [[pytest.approx(each, abs=1e-5) for each in row] for row in expected]
+    assert not windows.await_empty()
+
+
+def entities_in(table):
+    return [json.loads(row["entities"]) for row in csv.DictReader(table.splitlines())]
 
 
 def test_a_fine_tuned_model_chats_in_chinese_through_pipes_and_is_served(windows):

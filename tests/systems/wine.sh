@@ -85,7 +85,7 @@ mkdir -p "$folder"
 # Leaving out mountmgr.sys makes it much cheaper to look up a file.
 cat >"$folder/wine" <<END
 #!/bin/sh
-export WINEPREFIX='$WINEPREFIX' WINEDEBUG=-all WINEPATH='C:\\py;C:\\py\\Library\\bin'
+export WINEPREFIX='$WINEPREFIX' WINEDEBUG=-all WINEPATH='C:\\venv\\Scripts;C:\\py;C:\\py\\Library\\bin'
 export WINEDLLOVERRIDES='mscoree=;mshtml=;winedbg.exe=;mountmgr.sys=;ucrtbase,msvcp140,msvcp140_1,msvcp140_2,\
 msvcp140_atomic_wait,vcruntime140,vcruntime140_1,concrt140=n,b'
 export LC_ALL=C.UTF-8 KMP_AFFINITY=disabled
@@ -114,4 +114,6 @@ if [ "$(cat "$folder/pins" 2>/dev/null)" != "$pins" ]; then
   install_packages 2>&1 </dev/null | cat
   echo "$pins" >"$folder/pins"
 fi
+cp "$root/tests/systems/ntfs_links.py" "$c/venv/Lib/site-packages/"
+echo 'import ntfs_links' >"$c/venv/Lib/site-packages/ntfs_links.pth"
 OTHER_PYTHON="$folder/python" "$@"
