@@ -157,7 +157,8 @@ class WorkspaceHost:
             for path in findings.live_code if visitor.is_own else ():
                 if (item := item_at(os.path.expanduser(path))) and item.mtime_ns > plan.frozen_ns:
                     home.note_words("newer_code", [path])
-            home.note("unlinked", unlinked_files(home, findings))
+            if os.name == "nt":
+                home.note("unlinked", unlinked_files(home, findings))
             return
         lacks.absent_paths.update(findings.absent_outside)
         lacks.missing_modules.update(findings.missing_modules)
