@@ -167,7 +167,7 @@ def test_the_entities_of_a_text_are_those_of_linux(desk, windows, option):
         run = windows.start(*predict, option, "--agents=0", "--listen=127.0.0.1:0", "--out=out.csv")
         joined = desk.start(*shlex.split(await_text(run.stderr, r"(?<=coterie )join .*")))
         assert (windows.finish(run).code, desk.finish(joined).code) == (0, 0)
-        table = (desk.folder / "out.csv").read_text("utf-8")
+        table = (desk.folder / "out.csv").read_text("utf-8-sig")
     else:
         table = windows.succeed(*predict, *option.split()).out
     found, expected = entities_in(table), entities_in(desk.run(*predict).out)

@@ -142,8 +142,6 @@ def test_the_pool_of_the_readme_gives_the_results_of_linux(hosts, pool_system):
     for name in ("chats", "digits", "own_loop"):
         owner.run("examples", name)
     finish(owner.python("examples/23_chats.py"))
-    if owner is linux:
-        linux.run("pause")  # Windows must then do all the work.
     start_pool(owner, other)
     for line in "".join(blocks(ROOT / "README.md", "sh")).splitlines():
         if line.startswith("coterie submit"):
@@ -151,11 +149,11 @@ def test_the_pool_of_the_readme_gives_the_results_of_linux(hosts, pool_system):
             owner.run(*shlex.split(line, comments=True)[1:])
     assert re.search(r"support +high", owner.run("queue"))
     *finite, _server = sorted(job["id"] for job in jobs_of(owner).values())
-    print(owner.run("wait", *finite))
+    for job in finite:
+        owner.run("wait", job)
     machines = [json.loads(each.read_text()) for each in owner.folder.glob("runs/*/machines.json")]
     assert any("other" in each for each in machines)
 
-    linux.run("pause", "--end")
     other.run("pause", "--for", "2h")
     body = {"messages": [{"role": "user", "content": "7"}], "max_tokens": 2}
     patiently = "-sS --fail --noproxy '*' --retry 300 --retry-delay 1 --retry-connrefused"
@@ -169,5 +167,4 @@ def test_the_pool_of_the_readme_gives_the_results_of_linux(hosts, pool_system):
     best = json.loads(owner.run("trials", "--json").splitlines()[-1])["trials"][0]
     direct = linux.run("train", "direct/01_digits/job.yaml", "--epochs=5", "--agents=1", "--json")
     accuracy = json.loads(direct.splitlines()[-1])["metrics"]["accuracy"]
-    print(queued, expected, best, accuracy)
     assert best["score"] == pytest.approx(accuracy, abs=0.02)
