@@ -110,7 +110,7 @@ def escape_for_cmd(command: str, values: dict[str, str]) -> tuple[str, dict[str,
             return reference[0]
         return f'"{reference[0]}"'
 
-    return re.sub(r"%(COTERIE_JOB_\w+)(:[^%]*)?%", quote, command, flags=re.IGNORECASE), values
+    return re.sub(r"%(\w+)(:[^%]*)?%", quote, command, flags=re.IGNORECASE), values
 
 
 if __name__ == "__main__":

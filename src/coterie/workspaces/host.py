@@ -14,12 +14,13 @@ from coterie.runs.folder.written_files import key_of
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.workspaces import messages, notes
+from coterie.workspaces.foreign_names import decode_status
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.intake import Intake
-from coterie.workspaces.lacks import Lacks
+from coterie.workspaces.lacks import Lacks, unlinked_files
 from coterie.workspaces.messages import Application, Findings, Status, WorkspaceChanges
 from coterie.workspaces.offer import WorkspaceOffer
-from coterie.workspaces.tree import Tree, is_within, item_at, name_of, scan, stamp_at
+from coterie.workspaces.tree import Tree, is_within, item_at, scan, stamp_at
 
 POLL_S = 0.05
 SILENCE_S = 10.0  # after which another machine may take over
@@ -156,6 +157,8 @@ class WorkspaceHost:
             for path in findings.live_code if visitor.is_own else ():
                 if (item := item_at(os.path.expanduser(path))) and item.mtime_ns > plan.frozen_ns:
                     home.note_words("newer_code", [path])
+            if os.name == "nt":
+                home.note("unlinked", unlinked_files(home, findings))
             return
         lacks.absent_paths.update(findings.absent_outside)
         lacks.missing_modules.update(findings.missing_modules)
@@ -184,7 +187,7 @@ class WorkspaceHost:
         outside = [*lacks.outside(findings)]
         home.note_words("lacked_outside", outside, machine)
         # Declared inputs do not excuse the paths in earlier jobs' files, which work only at home.
-        ours = [*plan.roots, name_of(plan.store)]
+        ours = [*plan.roots, plan.name_of(plan.store)]
         outputs = files & {*plan.outputs, *home.state.outputs}
         declared = {name for name in outputs if is_within(name, plan.inputs)}
         needed = {
@@ -193,7 +196,7 @@ class WorkspaceHost:
             "lacked_outside": [
                 path
                 for path in outside
-                if not plan.inputs or is_within(name_of(os.path.expanduser(path)), ours)
+                if not plan.inputs or is_within(plan.name_of(os.path.expanduser(path)), ours)
             ],
         }
         for kind, names in needed.items():
@@ -241,7 +244,7 @@ class WorkspaceHost:
         return admission.model_copy(update={"is_first": is_first, "has_reads": has_reads}).encode()
 
     def _on_status(self, agent: str, body: bytes) -> bytes:
-        status = Status.decode(body)
+        status, misread = decode_status(body)
         if (visitor := self.visitors.get(status.visit)) is None:
             return messages.DISMISSED
         visitor.heard_s = time.monotonic()
@@ -251,6 +254,10 @@ class WorkspaceHost:
             visitor.unsent = {name: stamp_at(self.home.path / name) for name in status.unsent}
             if status.findings != Findings():
                 self._take_findings(visitor, status.findings)
+            if misread:
+                names = [*map(self.home.plan.relative, misread)]
+                self.home.note_words("backslash", names, visitor.name)
+                self._send_home(notes.sentence("backslash", names, visitor.name))
             self.on_status(visitor.name, status)
             visitor.status = status
         return messages.DISMISSED if visitor.is_dismissed else b""
