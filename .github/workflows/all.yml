@@ -54,5 +54,5 @@ jobs:
       - if: matrix.part == 'wine'
         uses: mamba-org/setup-micromamba@v3
       - if: matrix.part == 'wine'
-        run: sudo apt-get install -y --no-install-recommends wine wine64 binutils
+        run: sudo apt-get install -y --no-install-recommends wine wine64 binutils curl
       - run: sudo --preserve-env env "PATH=$PATH" make test-all PARTS="$PART"

@@ -106,8 +106,7 @@ def batch_memory_bytes(
     """Estimate the memory that a full batch adds to an idle server.
 
     The batch is doubled until its memory stands out from noise, and the rest is extrapolated. A
-    full
-    batch could take minutes, or more memory than this machine has.
+    full batch could take minutes, or more memory than this machine has.
     """
     num_samples = 2
     while True:
