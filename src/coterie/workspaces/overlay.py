@@ -24,8 +24,7 @@ from coterie.machine.dependencies.installer import PYTHON, Installer, InstallErr
 from coterie.machine.dependencies.libraries import MODEL_LIBRARIES
 from coterie.machine.files.file_locks import lock
 from coterie.machine.processes.child_process import describe_exit, kill_group, start_process
-from coterie.machine.processes.python_command import module_command
-from coterie.workspaces import import_check
+from coterie.machine.processes.python_command import code_command
 from coterie.workspaces.interpreter import Installed, distributions, probe
 from coterie.workspaces.packages import MACHINES_OWN, TORCH_EXTENSIONS, Packages, dependencies
 
@@ -162,7 +161,9 @@ class _Build:
 
         # Keras imports TensorFlow unless it is told otherwise.
         variables = os.environ | {"KERAS_BACKEND": "torch", "PYTHONPATH": ""}
-        command = module_command(import_check.__name__, *self.packages.imports, python=python)
+        test = "import sys; [*map(__import__, sys.argv[1:])]"
+        command = code_command(test, "coterie", *self.packages.imports)
+        command[0] = python
         self._run(command, variables, folder)
         for package in self.base.values():
             for script in package.scripts:
