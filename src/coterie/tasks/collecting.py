@@ -14,7 +14,6 @@ from torch import nn
 from coterie.config.task_specs import BUDGETS, PATIENCE
 from coterie.errors import TrainingError
 from coterie.tasks.base import IndexedTask, Task
-from coterie.tasks.type_checks import is_reinforcement
 from coterie.types import Batch
 
 
@@ -78,18 +77,6 @@ class CollectingTask(IndexedTask, Protocol):
 def collector_of(task: object, model: nn.Module) -> Collector | None:
     """Create the task's collector, or return None if it has none."""
     return task.collector(model) if isinstance(task, CollectingTask) else None
-
-
-def keep_environments(task: object) -> None:
-    """Keep a task's environments open between their uses, if it has any."""
-    if is_reinforcement(task):
-        task.environment_source.options.copies.limit = task.num_environments
-
-
-def close_environments(task: object) -> None:
-    """Close the environments that a task has kept open."""
-    if is_reinforcement(task):
-        task.environment_source.options.copies.close()
 
 
 def score_model(task: Task, model: nn.Module, until: Mapping[str, float]) -> dict[str, float]:

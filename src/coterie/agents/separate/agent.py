@@ -55,8 +55,8 @@ from coterie.knowledge.transfer_method import TransferMethod
 from coterie.knowledge.update_store import UpdateStore
 from coterie.machine.compute.torch_device import device_time_s
 from coterie.runs.limits import MIN_OVERTIME_S, NOT_EVALUATED, ROLLOUT_GRACE_S, Limits
-from coterie.tasks.collecting import close_environments
 from coterie.tasks.datasets.passes import Streamed
+from coterie.tasks.kept_environments import close_environments
 from coterie.tasks.supervised import Supervised
 from coterie.tracebacks import traceback_of
 from coterie.training.job_setup import setup_for_task

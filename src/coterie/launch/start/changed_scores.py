@@ -110,7 +110,8 @@ def _can_stay(job: Job, name: str, setup: Any, best: Path) -> bool:
 
     from coterie.machine.compute.torch_device import best_device, fork_random_state
     from coterie.tasks.building.kinds import from_spec
-    from coterie.tasks.collecting import close_environments, score_model
+    from coterie.tasks.collecting import score_model
+    from coterie.tasks.kept_environments import close_environments
     from coterie.tasks.reinforcement.base import ReinforcementTask
     from coterie.training.policy_evaluator import NUM_EPISODES, repeat_evaluation
     from coterie.training.random_state import initial_seed

@@ -17,9 +17,10 @@ from coterie.machine.compute.torch_device import fork_random_state
 from coterie.tasks.base import IndexedTask, NamedTask, ValidatingTask
 from coterie.tasks.building.dataset_task import task_on_datasets
 from coterie.tasks.building.references import remedy_for, resolve
-from coterie.tasks.collecting import collector_of, keep_environments
+from coterie.tasks.collecting import collector_of
 from coterie.tasks.datasets.columns import temporary_ray_client
 from coterie.tasks.datasets.passes import seeded_rng
+from coterie.tasks.kept_environments import keep_environments
 from coterie.tasks.type_checks import is_multi_task
 
 if TYPE_CHECKING:

@@ -24,8 +24,6 @@ from coterie.former_names import with_former_attributes
 from coterie.machine.dependencies.torch_internals import foreach_mul_, foreach_norm
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.collecting import Collector
-from coterie.tasks.collecting import close_environments as close_environments
-from coterie.tasks.collecting import keep_environments as keep_environments
 from coterie.tasks.environments import EnvironmentSource, Spaces, make_environments
 from coterie.tasks.environments.make import Versioned, describe, is_array_native
 from coterie.tasks.environments.probe import random_policy, resolve_bytes
@@ -285,6 +283,18 @@ class ReinforcementTask(abc.ABC):
     def policy(self, model: nn.Module) -> Act:
         """Return the policy that is used for evaluation."""
         return greedy_policy(model)
+
+
+def keep_environments(task: object) -> None:
+    """Keep a task's environments open between their uses, if it has any."""
+    if isinstance(task, ReinforcementTask):
+        task.environment_source.options.copies.limit = task.num_environments
+
+
+def close_environments(task: object) -> None:
+    """Close the environments that a task has kept open."""
+    if isinstance(task, ReinforcementTask):
+        task.environment_source.options.copies.close()
 
 
 def greedy_policy(model: nn.Module) -> Act:
