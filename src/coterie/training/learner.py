@@ -42,12 +42,13 @@ from coterie.tasks.base import (
     ShrinkingTask,
     as_weighted,
 )
-from coterie.tasks.collecting import SharingCollector, collector_of, keep_environments, score_model
+from coterie.tasks.collecting import SharingCollector, collector_of, score_model
 from coterie.tasks.datasets.columns import row_order_checksum
 from coterie.tasks.datasets.data_signature import describe_data, pin_model
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
 from coterie.tasks.host_inputs import pair_to_device
 from coterie.tasks.inputs.pipeline import InputPipeline
+from coterie.tasks.kept_environments import keep_environments
 from coterie.tasks.keras import KerasParts, mean_weight
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.type_checks import is_language_model, is_reinforcement, is_table

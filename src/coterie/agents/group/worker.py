@@ -49,7 +49,7 @@ from coterie.errors import Aborted, CoterieError
 from coterie.leases import Lease
 from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.sync.fragments import is_large
-from coterie.tasks.collecting import close_environments
+from coterie.tasks.kept_environments import close_environments
 from coterie.tracebacks import is_of_user_code
 from coterie.training.parameter_vector import return_freed_memory
 from coterie.training.serialization import tensor_parts

@@ -35,7 +35,7 @@ from coterie.runs.limits import (
 )
 from coterie.runs.log import events
 from coterie.runs.recorder import MemoryEvents, RunEnd, RunRecorder
-from coterie.tasks.collecting import close_environments
+from coterie.tasks.kept_environments import close_environments
 from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
 from coterie.training.optimizer_state import followed_by, learning_rate_of
 from coterie.training.random_state import repeatable

@@ -285,18 +285,6 @@ class ReinforcementTask(abc.ABC):
         return greedy_policy(model)
 
 
-def keep_environments(task: object) -> None:
-    """Keep a task's environments open between their uses, if it has any."""
-    if isinstance(task, ReinforcementTask):
-        task.environment_source.options.copies.limit = task.num_environments
-
-
-def close_environments(task: object) -> None:
-    """Close the environments that a task has kept open."""
-    if isinstance(task, ReinforcementTask):
-        task.environment_source.options.copies.close()
-
-
 def greedy_policy(model: nn.Module) -> Act:
     """Return a model's greedy policy, which accepts observations on any device."""
     device = device_of(model)
