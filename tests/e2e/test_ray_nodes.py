@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import chdir, contextmanager, suppress
 from pathlib import Path
@@ -17,12 +18,12 @@ import yaml
 from benchmarks.testbed import hosts as beds
 from benchmarks.testbed.links import why_unshaped
 from coterie.deploy.check.manifests import read_manifests
-from coterie.deploy.needs import MIB, parse_quantity
+from coterie.deploy.needs import parse_quantity
+from coterie.runs.log.event_log import read
 from tests.containers import hub_model
 from tests.support import cluster_workloads as workloads
 from tests.support.cluster_workloads import TRAININGS, assert_same_result, write_project
 from tests.support.deployments import run_deploy
-from tests.support.desk import Desk
 from tests.support.ray_bed import ray_bed
 from tests.support.ray_guard import starts_ray, why_no_ray
 
@@ -51,7 +52,11 @@ config, body, hosts = json.loads(sys.argv[1])
 ray.init(log_to_driver=False)
 serve.start(proxy_location="EveryNode", http_options={"host": "0.0.0.0"})
 try:
-    _get_global_client().deploy_apps(ServeDeploySchema(**config), _blocking=True)
+    # Ray's own wait gives up after a minute, which is too short for a busy machine.
+    _get_global_client().deploy_apps(ServeDeploySchema(**config))
+    name = config["applications"][0]["name"]
+    while serve.status().applications[name].status in ("NOT_STARTED", "DEPLOYING"):
+        time.sleep(1)
     (application,) = _get_global_client().get_serve_details()["applications"].values()
     nodes = [each["node_ip"] for each in application["deployments"]["model"]["replicas"]]
     while [*serve.status().proxies.values()] != ["HEALTHY"] * len(hosts):
@@ -127,7 +132,7 @@ def measuring_worker(cluster):
     is_over = Event()
 
     def sample():
-        while not is_over.wait(0.5):
+        while not is_over.wait(2):
             samples.append(worker_bytes(cluster))
 
     with ThreadPoolExecutor(1) as pool:
@@ -164,7 +169,7 @@ def test_the_entry_command_for_kuberay_gives_the_local_result(name, cluster, pro
     assert_same_result(training.result(folder, pod / "app"), expected)
     (worker,) = (each.containers[0] for each in ray_job.pods if "workerGroupSpecs" in each.path)
     requested_bytes = parse_quantity(worker["resources"]["requests"]["memory"])
-    print(f"The worker requests {requested_bytes // MIB} MiB, and uses {max(used_bytes) // MIB}.")
+    print(f"The worker requests {requested_bytes / max(used_bytes):.2f} times its peak.")
     assert max(used_bytes) < requested_bytes <= 2 * max(used_bytes)
 
 
@@ -224,8 +229,10 @@ def test_a_lost_node_counts_as_a_failure_and_loses_no_sample(cluster, project):
     slow = {"call": "shop:from_disk", "with": {"ms_per_sample": 5.0}}
     options = (*TRAININGS["job"].options, f"--set=task.train={slow}", "--steps=80", "--json")
     process = start(cluster, project, "coterie", "train", "small.yaml", "--engine=ray", *options)
-    desk = Desk(project)
-    desk.await_event(lambda event: event["kind"] == "epoch")
+    log = project / "runs/small/events.jsonl"
+    while not (log.exists() and any(event["kind"] == "epoch" for event in read(log))):
+        assert process.poll() is None, process.communicate()
+        time.sleep(0.2)
     cluster.bed.cut(WORKER)
     cluster.kill(WORKER)
     output, errors = process.communicate(timeout=600)
