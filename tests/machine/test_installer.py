@@ -168,6 +168,31 @@ def test_an_added_machine_has_the_settings_of_its_login_shell(tmp_path, index, m
 
 
 @pytest.mark.processes
+@pytest.mark.long
+def test_a_passed_index_replaces_that_of_the_other_installer(index, machine):
+    own = {"UV_DEFAULT_INDEX": f"{index.url}/old"}
+    result = pool_add(machine, {"PIP_INDEX_URL": index.url}, own)
+    assert (index.refused, result.stderr, result.returncode) == ([], "", 0)
+
+
+@pytest.mark.parametrize(
+    ("own", "passed", "expected"),
+    [
+        ("UV_INDEX_URL", {"PIP_INDEX_URL": "new"}, "new"),
+        ("UV_DEFAULT_INDEX", {"UV_INDEX_URL": "new"}, "new"),
+        ("https_proxy", {"HTTPS_PROXY": "new"}, "new"),
+        ("UV_INDEX_URL", {"PIP_INDEX_URL": ""}, "old"),
+        ("UV_INDEX_URL", {"PIP_INDEX_URL": "new", "UV_INDEX_URL": "other"}, "other"),
+        ("http_proxy", {"HTTPS_PROXY": "new"}, "old"),
+    ],
+)
+def test_a_passed_variable_replaces_its_synonyms(monkeypatch, own, passed, expected):
+    monkeypatch.setenv("SHELL", "true")
+    monkeypatch.setenv(own, "old")
+    assert on_host._variables({"variables": passed})[own] == expected
+
+
+@pytest.mark.processes
 def test_the_installer_needs_only_the_standard_library():
     program = f"import sys; sys.path.append({str(SOURCES)!r}); import {installer.__name__}"
     subprocess.run([sys.executable, "-I", "-S", "-c", program], check=True)
@@ -192,6 +217,8 @@ def test_the_installer_needs_only_the_standard_library():
         ({UV_TOML: "index-url ="}, {"PIP_FIND_LINKS": "b"}, "uv"),
         ({"system/uv/uv.toml": "no-index = true"}, {"PIP_FIND_LINKS": "b"}, "uv"),
         ({"pyproject.toml": "[tool.uv]\nindex-url = 'a'"}, {"PIP_FIND_LINKS": "b"}, "uv"),
+        ({}, {"PIP_NO_INDEX": "1", "UV_NO_INDEX": "1"}, "pip"),
+        ({PIP_CONF: "[global]\nindex-url = a"}, {"UV_NO_INDEX": "1"}, "pip"),
     ],
 )
 def test_the_settings_choose_the_installer(tmp_path, monkeypatch, files, variables, expected):

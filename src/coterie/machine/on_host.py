@@ -37,6 +37,13 @@ LOGIN_TIMEOUT_S = 60.0
 INSTALLER_VARIABLES = re.compile(
     r"(PIP|UV)_\w+|(?i:(http|https|all|no)_proxy)|SSL_CERT_(FILE|DIR)|(REQUESTS|CURL)_CA_BUNDLE"
 )
+SYNONYMS = (
+    ("PIP_INDEX_URL", "UV_INDEX_URL", "UV_DEFAULT_INDEX"),
+    ("HTTP_PROXY", "http_proxy"),
+    ("HTTPS_PROXY", "https_proxy"),
+    ("ALL_PROXY", "all_proxy"),
+    ("NO_PROXY", "no_proxy"),
+)
 
 
 def install(folder: str, archive: str, needs: dict[str, Any], settings: dict[str, Any]) -> object:
@@ -129,7 +136,17 @@ def _variables(settings: dict[str, Any]) -> dict[str, str]:
         if found := re.search(f"^{MARK}(.*)".encode(), output.read(), re.MULTILINE):
             login = json.loads(found[1])
     kept = {name: value for name, value in login.items() if INSTALLER_VARIABLES.fullmatch(name)}
-    return {**os.environ, **kept, **settings["variables"]}
+    return _override({**os.environ, **kept}, settings["variables"])
+
+
+def _override(own: dict[str, str], passed: dict[str, str]) -> dict[str, str]:
+    """Apply the passed variables, also where the machine has the same setting by another name."""
+    variables = dict(own)
+    for names in SYNONYMS:
+        values = [passed[name] for name in names if passed.get(name)]
+        if values:
+            variables |= {name: values[0] for name in names if name in own}
+    return variables | passed
 
 
 def _version(name: str) -> str:

@@ -24,6 +24,7 @@ CONNECTION_OPTIONS = {
     *("trusted-host", "insecure-host", "allow-insecure-host"),
 }
 FALSE_VALUES = {"", "0", "f", "false", "n", "no", "off", "[]"}
+IGNORED_VARIABLES = {"UV_NO_INDEX"}  # uv has this option, but no variable for it.
 
 
 class Effect(IntEnum):
@@ -105,7 +106,7 @@ def _is_default_index(index: object) -> bool:
 
 def _variable_settings(prefix: str, variables: Mapping[str, str]) -> Iterator[Setting]:
     for name, value in variables.items():
-        if name.startswith(prefix):
+        if name.startswith(prefix) and name not in IGNORED_VARIABLES:
             yield Setting(_effect(name.removeprefix(prefix), value, is_variable=True), name)
 
 
