@@ -53,6 +53,7 @@ def test_every_option_of_the_command_is_an_argument():
         "resume_from",
         "no_encrypt",
         *("continues", "device", "keys", "listen"),
+        *("ray_address", "input", "env", "secret"),  # `overrides` sets their keys in `engine`.
     }
 
 
