@@ -196,6 +196,9 @@ def test_a_job_with_a_backslash_in_an_argument_does_not_go_to_linux(monkeypatch)
     monkeypatch.setattr(freezing, "os", SimpleNamespace(**{**vars(os), "name": "nt"}))
     assert r"the backslash in out\last.pt" in Started(submit(r"out\last.pt")).enter()
     assert Started(submit("out/last.pt")).enter().is_dir()
+    job = command_job(["python", r"tools\train.py"], [])
+    frozen = freezing.freeze([job], SNAPSHOT, Consent(), True)
+    assert r"the backslash in tools\train.py" in frozen.plan.posix_obstacle
 
 
 def test_a_job_that_uses_a_backslash_on_linux_starts_again_on_windows(monkeypatch):

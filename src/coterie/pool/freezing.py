@@ -301,8 +301,7 @@ def _with_needs(plan: Plan, text: str, words: Sequence[str], consent: Consent) -
             if outside(consent.variables()[name]):
                 values["obstacle"] = f"{name} is a path on this machine. Name it with --input."
         if os.name == "nt":
-            arguments = words[1:] if plan.kind == "command" else words
-            values["posix_obstacle"] = why_only_on_windows(arguments, consent.variables())
+            values["posix_obstacle"] = why_only_on_windows(words, consent.variables())
     project = str(path_of(plan.roots[0]))
     if re.search(rf"{pattern_of(project)}(?![\w.-])", text):
         values["warning"] = (

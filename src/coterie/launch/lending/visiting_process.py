@@ -21,7 +21,7 @@ DISMISSED_S = 20.0  # after which the processes of a job that has ended are kill
 
 
 class VisitingProcess:
-    """Behaves like a `LentProcess`. The devices of one machine share a session."""
+    """Acts like a `LentProcess`, but starts only once the job's workspace is ready here."""
 
     def __init__(
         self,
