@@ -17,6 +17,7 @@ from coterie.transport.connection.handshake import Handshake, HandshakeMonitor
 from coterie.transport.connection.locator import Locator
 from coterie.transport.connection.silence import RUN_SILENCE_S, read_tcp_state
 from coterie.transport.connection.tunnel import Tunnel
+from coterie.transport.connection.zero_copy import send_without_copy
 
 RECONNECT_MS = 200
 TICK_S = 0.25
@@ -79,7 +80,10 @@ class Dialer:
     def send(self, frames: Sequence[Any], copies: bool = False) -> None:
         """Queue a message without blocking. It is discarded if the key was refused."""
         with suppress(zmq.Again):
-            self.socket.send_multipart(frames, zmq.NOBLOCK, copy=copies)
+            if copies:
+                self.socket.send_multipart(frames, zmq.NOBLOCK)
+            else:
+                send_without_copy(self.socket, frames, zmq.NOBLOCK)
 
     def close(self, delivers: bool = True) -> None:
         """Disconnect, by default after sending what is queued."""

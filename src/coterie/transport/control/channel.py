@@ -35,6 +35,7 @@ from coterie.transport.connection.handshake import Handshake
 from coterie.transport.connection.locator import Locator, addresses_environment
 from coterie.transport.connection.probe import PROBE_REQUEST, ProbeResponse, probe
 from coterie.transport.connection.sockets import sender_key
+from coterie.transport.connection.zero_copy import tracked_frame
 from coterie.transport.control.admission import Admission, to_agent_name
 from coterie.transport.control.agent_names import NAME_REQUEST_START, AgentNames, NameRequest
 from coterie.transport.control.encoding import (
@@ -209,7 +210,7 @@ class ControlClient:
     def send_and_wait(self, message: WireMessage) -> None:
         """Send a message, and wait until it has left the unbounded queue."""
         *frames, last = encode(message)
-        tracked = zmq.Frame(last, track=True, copy=False)
+        tracked = tracked_frame(last)
         tracker = zmq.MessageTracker(tracked)
         with self._send_lock:
             if not self._is_closed:

@@ -25,6 +25,7 @@ from coterie.transport.connection.handshake import Handshake
 from coterie.transport.connection.locator import Locator
 from coterie.transport.connection.shutdown import terminate
 from coterie.transport.connection.sockets import Listener
+from coterie.transport.connection.zero_copy import send_without_copy
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.port_forwarder import (
@@ -178,7 +179,7 @@ class CallServer:
     async def _send(self, name: str, frames: Frames) -> bool:
         """Send frames to a process, and return whether it was still connected."""
         try:
-            await self._router.send_multipart([name.encode(), *frames], copy=False)
+            await send_without_copy(self._router, [name.encode(), *frames])
         except zmq.ZMQError:
             self.forget(name)
             return False
@@ -306,7 +307,7 @@ class CallAnswerer:
         except Exception:
             _LOGGER.exception("A call failed.")
             reply = []
-        await self._dealer.send_multipart([number, *reply], copy=False)
+        await send_without_copy(self._dealer, [number, *reply])
 
 
 def send_part(frames: Frames) -> None:

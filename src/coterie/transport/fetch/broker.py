@@ -17,6 +17,7 @@ import zmq
 from coterie.errors import CoterieError, quoted
 from coterie.transport.connection.channels import FETCH
 from coterie.transport.connection.sockets import Listener, sender_key
+from coterie.transport.connection.zero_copy import send_without_copy
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import name_of_agent
 from coterie.transport.control.keys import CoordinatorKeys
@@ -90,7 +91,7 @@ class FetchBroker(Endpoint):
 
     def _send(self, receiver: bytes, header: Header, body: bytes) -> None:
         frames = [receiver, *to_frames(header, body)]
-        self._call_soon(lambda: self._socket.send_multipart(frames, copy=False))
+        self._call_soon(lambda: send_without_copy(self._socket, frames))
 
     def _on_close(self) -> None:
         for _, thread in self._services.values():
