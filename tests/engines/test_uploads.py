@@ -168,7 +168,8 @@ def test_staged_files_do_not_pile_up(copied, tmp_path):
     assert saved.draft.finish().path.read_bytes() == copied["state/a.safetensors"]
     del saved
     run.outcome.checkpoints.clear()
-    assert len(list(tmp_path.iterdir())) <= 1
+    others = set(tmp_path.iterdir()) - {run.outcome.best_weights.path}  # The outcome holds those.
+    assert len(others) <= 1
 
 
 def test_a_local_agent_that_cannot_write_uploads(copied, tmp_path):
