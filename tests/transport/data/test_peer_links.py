@@ -233,6 +233,44 @@ def test_a_link_follows_a_peer_to_its_new_address(make, leader_moves):
     assert deliver(*group("2", mover, other)) == b"update"
 
 
+def test_a_late_greeting_of_an_abandoned_dial_is_not_chosen(make, monkeypatch):
+    leader, follower = sorted(make(1, 2), key=lambda links: key_of(links.contact))
+    dispatch, late = PeerLinks._dispatch, []
+
+    def delay_the_first_greeting(links, route, frames):
+        if links is leader and not late and route not in links._board.routes:
+            late.append((route, frames))
+        else:
+            dispatch(links, route, frames)
+
+    monkeypatch.setattr(PeerLinks, "_dispatch", delay_the_first_greeting)
+    monkeypatch.setattr(peer_link, "GREET_S", DEADLINE_S)
+    leader.introduce([follower.contact])
+    (link,) = leader._links.values()
+    leader.locked(lambda: (link._stop_dialing(), link._plan_dial(DEADLINE_S)))
+    follower.introduce([leader.contact])
+    until(lambda: late)
+    leader.locked(link.replace_connection)
+    leader.echo(follower.contact, 0).result(DEADLINE_S)
+
+    def reconnect_and_greet():
+        link.replace_connection()
+        dispatch(leader, *late[0])
+        return link.connection
+
+    assert leader.locked(reconnect_and_greet) is None
+    leader.echo(follower.contact, 0).result(DEADLINE_S)
+
+
+def test_a_follower_that_has_missed_a_choice_is_accepted(make, stack):
+    leader, follower = sorted(make(1, 2), key=lambda links: key_of(links.contact))
+    leader.introduce([unreachable := behind_nat(follower, stack)])
+    (link,) = leader._links.values()
+    link._choice = 3
+    follower.introduce([leader.contact])
+    assert leader.echo(unreachable, 4).result(DEADLINE_S) == bytes(4)
+
+
 def test_a_receiver_that_is_computing_holds_one_window(make, monkeypatch):
     monkeypatch.setattr(peer_streams, "MAX_WINDOW_BYTES", window_bytes := 1 << 20)
     ann, bob = make(1, 2)

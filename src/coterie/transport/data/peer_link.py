@@ -32,7 +32,7 @@ DATA = 0  # the size of the message to which the chunk belongs
 GRANT = 1  # how many bytes the stream may have sent in all
 CLOSE = 2
 PING, PONG = 3, 4  # the time of the ping in nanoseconds
-HELLO = 5  # from the side that has dialled, with the last choice that it knows
+HELLO = 5  # from the side that has dialled or a leader in doubt, with the last choice that it knows
 ANSWER = 6  # to a leader's HELLO
 CHOSEN = 7  # the number of this choice
 RESET = 8  # asks the side that has dialled to hang up
@@ -327,8 +327,12 @@ class Link:
                 return
             if kind == HELLO:
                 self._greet(connection, ANSWER)
+        elif kind == HELLO and choice < self._choice:
+            # The follower may have abandoned this dial for a later choice. If not, it will answer.
+            if self.connection is None:
+                self._greet(connection, HELLO)
         # A follower that knows the latest choice and dials has given that connection up.
-        elif self.connection is None or (kind == HELLO and choice >= self._choice):
+        elif self.connection is None or kind == HELLO:
             self._choice = max(self._choice, choice) + 1
             self._greet(connection, CHOSEN)
             self._use(connection, contact, body)
