@@ -1,6 +1,5 @@
 """`coterie finetune --guests` trains a LoRA adapter on files that stay with the guests."""
 
-import shutil
 from functools import partial
 from pathlib import Path
 
@@ -62,13 +61,7 @@ def own_data(options="", **file):
 def test_the_owner_and_a_guest_reproduce_the_printed_loss(options):
     files = {name: {"train": "chats.jsonl", "test": f"{name}.jsonl"} for name in ("ann", "bob")}
     job = job_of(f"--guests ann,bob --rounds 12 {options}")
-    # The guests' threads share a generator, so runs vary. We need one whose last round is worse.
-    for _ in range(5):
-        for folder in "runs", "guests":
-            shutil.rmtree(folder, ignore_errors=True)
-        result, guests = real_federation(job, files)
-        if result.summary["metrics"]["test_loss"] > result.summary["best"][0]["value"] + 0.01:
-            break
+    result, guests = real_federation(job, files)
     held_out = Chats("held.jsonl", byte_tokenizer())
     for run in (result.folder, guests["bob"].folder):
         check_row(run, best_metrics(result.summary), held_out)

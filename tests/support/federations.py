@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import torch
 from torch import nn
@@ -15,6 +16,7 @@ from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import parse_job
 from coterie.federation.connection import FederationConnection
 from coterie.federation.guest_run import GuestRun
+from coterie.federation.local_training import LocalTrainer
 from coterie.federation.own_data import OwnData
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.private_rounds import make_rounds
@@ -105,7 +107,13 @@ def real_federation(job, files, resume=None, start=None):
 
     Return the owner's result, and each guest's folder and screen.
     """
-    guests, futures, building = {}, [], threading.Lock()
+    guests, futures = {}, []
+    # Real guests have their own processes. These threads would mix up each other's random numbers.
+    generators, train = threading.Lock(), LocalTrainer.train
+
+    def train_alone(*arguments):
+        with generators:
+            return train(*arguments)
 
     def take_part(name, event):
         key = JoinKey.read(Path(event["folder"], f"{name}.guest.key"))
@@ -115,7 +123,7 @@ def real_federation(job, files, resume=None, start=None):
                 terms = connection.ask_terms()[1]
                 data = OwnData(GuestDataFile(**files[name]), terms, terms.job_at(job.root))
                 own.screen += describe_terms(terms, data.job, name)
-                with building:
+                with generators:
                     run = GuestRun(name, data, ["tests"], own.folder, own.screen.append)
                 run.take_part(connection)
         except Exception:
@@ -126,7 +134,7 @@ def real_federation(job, files, resume=None, start=None):
         if event["kind"] == "run":
             futures.extend(pool.submit(take_part, name, event) for name in files)
 
-    with ThreadPoolExecutor(len(files)) as pool:
+    with patch.object(LocalTrainer, "train", train_alone), ThreadPoolExecutor(len(files)) as pool:
         result = (
             start(show=show) if start else launch_federation(job, False, Path("runs"), resume, show)
         )
