@@ -32,14 +32,18 @@ QUESTIONS = (
 
 def main() -> None:
     path = Path("chats.jsonl")
-    if path.exists():
-        raise SystemExit(f"{path} already exists. Move it, or run this script in another folder.")
-    with path.open("w", encoding="utf-8") as file:
-        for question, (topic, fact) in itertools.product(QUESTIONS, FACTS.items()):
-            prompt = {"role": "user", "content": question.format(topic)}
-            response = {"role": "assistant", "content": fact}
-            print(json.dumps({"messages": [prompt, response]}), file=file)
-    print(f"Wrote {len(QUESTIONS) * len(FACTS)} conversations to {path}.")
+    lines = []
+    for question, (topic, fact) in itertools.product(QUESTIONS, FACTS.items()):
+        prompt = {"role": "user", "content": question.format(topic)}
+        response = {"role": "assistant", "content": fact}
+        lines.append(json.dumps({"messages": [prompt, response]}))
+    if not path.exists():
+        path.write_text("\n".join(lines) + "\n", "utf-8")
+        print(f"Wrote {len(lines)} conversations to {path}.")
+    elif path.read_text("utf-8", "replace").splitlines() == lines:
+        print(f"{path} already has these {len(lines)} conversations.")
+    else:
+        raise SystemExit(f"{path} has other content. Move it, or run this in another folder.")
 
 
 if __name__ == "__main__":
