@@ -1,5 +1,6 @@
 """A job's files arrive as it wrote them, or a note names the difference."""
 
+import base64
 import gzip
 import hashlib
 import io
@@ -11,6 +12,7 @@ import struct
 import subprocess
 import sys
 import zipfile
+import zlib
 from pathlib import Path
 
 import pytest
@@ -341,6 +343,10 @@ def test_a_pth_file_from_another_machine_is_set_aside_only_if_python_could_run_i
         (lambda data, starts: json.dumps(dict(enumerate(starts))).encode(), True),
         (lambda data, starts: struct.pack("<9q", *starts), True),
         (lambda data, starts: pickle.dumps(starts), True),
+        (lambda data, starts: b"%d" % zlib.crc32(data), True),
+        (lambda data, starts: b"0.%d" % zlib.crc32(data), False),
+        (lambda data, starts: pickle.dumps({"sum": f"{zlib.adler32(data):08x}"}), True),
+        (lambda data, starts: base64.b64encode(hashlib.sha3_256(data).digest()), True),
         (lambda data, starts: json.dumps([*range(9999)]).encode(), False),
     ],
 )
@@ -351,6 +357,39 @@ def test_checksums_and_offsets_of_a_file_with_replaced_paths_are_named(record, i
     (job.folder / "list.txt").write_bytes(data := b"".join(lines))
     (job.folder / "index").write_bytes(record(data, starts))
     assert job.end().startswith("The checksums or byte offsets in index are no") == is_outdated
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_named"),
+    [
+        ("sums", "9f3c1e7a55d0b2c4  list.txt", True),
+        ("sums", '{{\n "list.txt": {{\n  "crc32c": "yZRlqg=="\n }}\n}}', True),
+        ("sums", "3015617425 {size}", True),
+        ("list.txt.sum", "3015617425", True),
+        ("list.crc", "0x9F3C1E7A", True),
+        ("sums", "9f3c1e7a55d0b2c4  other-list.txt", False),
+        ("log", "20240131 Namespace(checkpoints='a', manifest='list.txt')", False),
+        ("commit.txt", "9f3c1e7a55d0b2c4", False),
+        ("log", "{time} list.txt: loss 0.123456789, 12345678.5 bytes in runs/9f3c1e7a/a", False),
+    ],
+)
+def test_a_checksum_of_any_kind_is_named_by_the_file_that_it_stands_with(name, text, is_named):
+    job = Started(submit())
+    write(job.folder, {"list.txt": f"{job.folder}/a.wav"})
+    found = (job.folder / "list.txt").stat()
+    write(job.folder, {name: text.format(size=found.st_size, time=int(found.st_mtime))})
+    told = job.end()
+    assert f"checksums in {name} " in told if is_named else not told, told
+
+
+@pytest.mark.parametrize("is_of_list", [True, False])
+def test_a_checksum_that_a_job_computes_of_an_input_with_replaced_paths_is_named(is_of_list):
+    write(Path.cwd(), {"list.txt": f"{Path.cwd()}/0.wav\n"})
+    job = Started(submit(inputs=["."]))
+    source = job.enter() / ("list.txt" if is_of_list else "train.py")
+    write(source.parent, {"version": hashlib.sha256(source.read_bytes()).hexdigest()})
+    told = job.end()
+    assert "offsets in version were wrong on laptop" in told if is_of_list else not told, told
 
 
 def test_a_checksum_of_an_input_with_replaced_paths_is_named():

@@ -55,6 +55,8 @@ class RemoteWorkspace:
         self.unsent: list[str] = []
         self.outdated: list[str] = []  # files with checksums or offsets of a relocated file
         self._unchecked: list[str] = []
+        self._initial: tree.Tree = {}
+        self._relocated: list[Path] = []
 
     def fill(self, admission: Admission, own: Mapping[str, Path], accepts_code: bool) -> None:
         """Create the workspace, downloading only the files that this machine does not have."""
@@ -79,7 +81,8 @@ class RemoteWorkspace:
                 (tree.copy if is_small else tree.link)(source, self.path / name)
         if accepts_code and admission.places:
             self._relocate(admission)
-        self._sent = tree.scan(self.path)
+        self._initial = tree.scan(self.path)
+        self._sent = dict(self._initial)
 
     def _relocate(self, admission: Admission) -> None:
         """Make the absolute paths in text files lead into this workspace, as arguments do."""
@@ -96,6 +99,18 @@ class RemoteWorkspace:
         records = StoredRecords(names)
         for file in names:
             self.outdated += map(names.__getitem__, relocation.apply(file, records))
+        self._unchecked += map(names.__getitem__, records.unchecked())
+        self._relocated = records.checked
+
+    def _find_new_records(self) -> None:
+        """Find the checksums and offsets that the job has computed from its relocated inputs."""
+        changes = tree.changes(self._initial, self._entries)
+        names = {self.path / n: n for n, i in changes.items() if i and messages.is_valid_name(n)}
+        records = StoredRecords(names)
+        for file in self._relocated:
+            with suppress(OSError):  # The job has deleted it.
+                if file not in names:  # Otherwise, it is checked when it is delivered.
+                    self.outdated += map(names.__getitem__, records.of(file))
         self._unchecked += map(names.__getitem__, records.unchecked())
 
     def send(self, visit: str, is_last: bool, has_succeeded: bool = False) -> None:
@@ -127,6 +142,8 @@ class RemoteWorkspace:
     def last_findings(self) -> dict[str, object]:
         """Return the fields of `Findings` for what the sent files do not show."""
         entries = {n: item for n, item in self._entries.items() if messages.is_valid_name(n)}
+        if self._relocated:
+            self._find_new_records()
         return {
             "outdated": self.outdated,
             "unchecked": self._unchecked,

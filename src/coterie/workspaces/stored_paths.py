@@ -52,7 +52,7 @@ class Relocation:
                 return outdated
         with atomic_write(path) as partial:
             if self._rewrite(path, partial):
-                outdated = records.outdated_by(path, partial)
+                outdated = records.of(path, rewritten=partial)
                 shutil.copystat(path, partial)
             else:
                 partial.unlink()
