@@ -98,6 +98,41 @@ def test_what_any_program_misses_is_named(words, name):
     assert f"It has looked for {name}" in told if name else not told, told
 
 
+OWN_LOOK = f"from {stamp_of.__module__} import stamp_of; stamp_of('weights.pt')"
+OPEN_AT_2 = "import ctypes; ctypes.CDLL(None).syscall(437, -100, b'weights.pt', bytes(24), 24)"
+
+
+@pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("words", "has_filter", "is_named"),
+    [
+        (["sh", "-c", "test -L weights.pt || true"], True, True),
+        (["sh", "-c", "readlink weights.pt || true"], True, True),
+        (["sh", "-c", "unlink weights.pt || true"], True, True),
+        (python(OPEN_AT_2), True, True),
+        (python("import os; os.path.lexists('weights.pt')"), True, True),
+        (python("import os; os.path.islink('weights.pt')"), False, True),
+        (python("import os; os.path.realpath('weights.pt')"), True, False),
+        ([sys.executable, "-Pc", OWN_LOOK], True, False),
+        ([sys.executable, "-Pc", OWN_LOOK], False, False),
+    ],
+)
+def test_a_look_that_follows_no_link_is_named_unless_it_is_coterie_s(words, has_filter, is_named):
+    write(Path(), {"weights.pt": "1"})
+    run(job := Started(submit(inputs=["train.py"])), *words, has_filter=has_filter)
+    told = job.end()
+    assert "It has looked for weights.pt" in told if is_named else not told, told
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_program_whose_calls_bypass_the_filter_is_named():
+    code = "import ctypes; ctypes.CDLL(None).syscall(425, 0, None)"  # This is `io_uring_setup`.
+    run(job := Started(submit()), sys.executable, "-Sc", code)
+    assert "Coterie cannot see on laptop" in job.end()
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize("shell", ["sh", "bash"])
 @pytest.mark.long
@@ -195,6 +230,53 @@ def test_a_native_call_that_another_process_has_interrupted_is_named(name):
     """
     run(job := Started(submit()), *python(code))
     assert "A signal has interrupted a file access" in job.end()
+
+
+@pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGINT", "SIGHUP"])
+def test_a_native_call_that_a_signal_from_outside_has_interrupted_is_named(tmp_path, name):
+    code = f"""if True:
+        import ctypes, os, signal
+        access = ctypes.CDLL(None).access
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        signal.signal(signal.{name}, lambda *_: None)
+        os.symlink(str(os.getpid()), {str(tmp_path / "pid")!r})
+        while access(b"train.py", 0) == 0:
+            pass
+        signal.signal(signal.{name}, signal.SIG_IGN)
+        os.remove({str(tmp_path / "pid")!r})
+    """
+    send = f'while sleep 0.01; do kill -{name[3:]} "$(readlink pid)"; done'
+    with subprocess.Popen(send, shell=True, cwd=tmp_path, stderr=subprocess.DEVNULL) as sender:
+        try:
+            run(job := Started(submit()), *python(code))
+        finally:
+            sender.kill()
+    assert "A signal has interrupted a file access" in job.end()
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_call_that_is_repeated_after_a_timer_or_whose_process_is_killed_gets_no_note():
+    code = """if True:
+        import os, signal, time
+        for _ in range(20):
+            if not (pid := os.fork()):
+                while True:
+                    os.access("train.py", 0)
+            time.sleep(0.01)
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+        import faulthandler
+        faulthandler.register(signal.SIGPROF, open(os.devnull, "w"))  # It sets SA_RESTART.
+        time.sleep(2)
+        signal.setitimer(signal.ITIMER_PROF, 0.001, 0.001)
+        assert all(os.access("train.py", 0) for _ in range(5000))
+        signal.setitimer(signal.ITIMER_PROF, 0)
+    """
+    run(job := Started(submit()), *python(code))
+    assert not job.end()
 
 
 @pytest.mark.parametrize("name", [".myconfig", ".config/app/a", ".bashrc", ".cache/a", ".config"])

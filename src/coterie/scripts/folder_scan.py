@@ -21,6 +21,7 @@ from typing import Any, Literal, NamedTuple
 import psutil
 
 from coterie.config.hidden_secrets import PRIVATE_FILE
+from coterie.machine.files.own_status import own_lstat
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.written_files import (
     FILE_TIME_ERROR_NS,
@@ -345,7 +346,10 @@ def _list(folder: Path, limit: int) -> list[_Entry]:
     with suppress(OSError), os.scandir(folder) as entries:
         for entry in islice(entries, limit):
             with suppress(OSError):
-                found.append((entry, entry.stat(follow_symlinks=False)))
+                if os.name == "nt":  # There, the listing includes the status.
+                    found.append((entry, entry.stat(follow_symlinks=False)))
+                else:
+                    found.append((entry, own_lstat(entry.path)))
     return found
 
 

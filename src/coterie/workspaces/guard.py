@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
-from coterie.runs.folder.written_files import key_of
+from coterie.runs.folder.written_files import key_of, stamp_of
 from coterie.tasks.sharing.loading import is_remote_agent
 from coterie.workspaces.inside import EXIT_CANNOT_RUN, Location
 from coterie.workspaces.startup.sitecustomize import UNWATCHED_EVENT
@@ -44,7 +44,7 @@ def guard_missing_files(location: Location) -> None:
 
     os.stat = watch(os.stat)
     os.listdir = watch(os.listdir)
-    for name in ("exists", "isfile", "isdir"):  # They do not call `stat` on Windows.
+    for name in ("exists", "isfile", "isdir", "islink", "lexists"):  # They may not call `stat`.
         setattr(os.path, name, watch(getattr(os.path, name)))
     sys.addaudithook(audit)
 
@@ -61,7 +61,7 @@ def _check(location: Location, file: object, action: str) -> None:
     name = path.removeprefix(prefix).replace(os.sep, "/")
     keys = [key_of(name), *(key_of(f"{each}/") for each in parents_of(name))]
     is_listed = action == "os.scandir" or (action == "listdir" and file not in sys.path)
-    if location.missing.intersection(keys) and (is_listed or not os.path.lexists(path)):
+    if location.missing.intersection(keys) and (is_listed or not stamp_of(path)):
         text = f"It reads {os.path.relpath(path)}. To send files, name them with --input."
         print(f"coterie: {text}", file=sys.__stderr__, flush=True)
         os._exit(EXIT_CANNOT_RUN)

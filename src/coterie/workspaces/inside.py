@@ -8,6 +8,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from coterie.machine.files.own_status import OWN_CALL_DESCRIPTOR
 from coterie.machine.files.written_paths import report_writes
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
 from coterie.workspaces.arguments import pattern_of
@@ -53,7 +54,7 @@ def observe_job(is_agent: bool) -> None:
     folders = [os.path.dirname(sitecustomize.__file__), os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
     if report_writes(location.listener, sitecustomize.READS_VARIABLE in os.environ):
-        os.environ[sitecustomize.FILTER_VARIABLE] = "1"
+        os.environ[sitecustomize.FILTER_VARIABLE] = str(OWN_CALL_DESCRIPTOR)
         Path(os.environ[WORKSPACE_VARIABLE], REPORTING_FILE).touch()
     if is_agent:
         sitecustomize.watch()

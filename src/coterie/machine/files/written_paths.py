@@ -23,6 +23,9 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Literal, NamedTuple
 
+from coterie.machine.files.own_status import OWN_CALL_DESCRIPTOR
+from coterie.machine.files.withdrawn_calls import HarmlessCauses
+
 Read = Literal["open", "check", "list", "connect"]
 
 
@@ -34,6 +37,7 @@ class _Call(NamedTuple):
     flags: int | None = None
     read: Read | None = None  # is set if the call never writes
     skipped_flags: int = 0
+    has_flags_in_memory: bool = False
 
 
 class _Processor(NamedTuple):
@@ -53,9 +57,11 @@ _CHECK = _Call(0, read="check")
 _CHECK_AT = _Call(1, 0, read="check")
 _LIST = _Call(None, 0, read="list")
 _CONNECT = _Call(1, read="connect")
-_NO_FOLLOW, _EMPTY_PATH = 0x100, 0x1000
-# `lstat` does not wait, because the scan at a barrier calls it for every file.
-_STAT_AT = _Call(1, 0, 3, "check", _NO_FOLLOW | _EMPTY_PATH)
+_REMOVE_FOLDER, _EMPTY_PATH = 0x200, 0x1000
+_STAT_AT = _Call(1, 0, 3, "check", _EMPTY_PATH)
+_UNLINK_AT = _Call(1, 0, 2, "check", _REMOVE_FOLDER)
+_OPEN_AT_2 = _Call(1, 0, 2, has_flags_in_memory=True)
+_CREATE_RING = _Call(None)  # With io_uring, a program can use files without further calls.
 _STATX = _Call(1, 0, 2, "check", _EMPTY_PATH)
 _PROCESSORS = {
     "x86_64": _Processor(
@@ -66,7 +72,9 @@ _PROCESSORS = {
         {2: _Call(0, None, 1), 85: _Call(0), 82: _Call(1), 86: _Call(1), 88: _Call(1)}
         | {257: _OPEN_AT, 264: _RENAME_AT, 316: _RENAME_AT, 265: _LINK_AT, 266: _SYMLINK_AT}
         | {4: _CHECK, 21: _CHECK, 80: _CHECK, 269: _CHECK_AT, 439: _CHECK_AT}
-        | {59: _EXECUTE, 217: _LIST, 262: _STAT_AT, 332: _STATX, 42: _CONNECT},
+        | {59: _EXECUTE, 217: _LIST, 262: _STAT_AT, 332: _STATX, 42: _CONNECT}
+        | {6: _CHECK, 87: _CHECK, 89: _CHECK, 263: _UNLINK_AT, 267: _CHECK_AT}
+        | {425: _CREATE_RING, 437: _OPEN_AT_2},
     ),
     "aarch64": _Processor(
         0xC00000B7,
@@ -75,7 +83,8 @@ _PROCESSORS = {
         129,
         {56: _OPEN_AT, 38: _RENAME_AT, 276: _RENAME_AT, 37: _LINK_AT, 36: _SYMLINK_AT}
         | {49: _CHECK, 48: _CHECK_AT, 439: _CHECK_AT}
-        | {221: _EXECUTE, 61: _LIST, 79: _STAT_AT, 291: _STATX, 203: _CONNECT},
+        | {221: _EXECUTE, 61: _LIST, 79: _STAT_AT, 291: _STATX, 203: _CONNECT}
+        | {35: _UNLINK_AT, 78: _CHECK_AT, 425: _CREATE_RING, 437: _OPEN_AT_2},
     ),
 }
 _LOAD, _IF_EQUAL, _IF_ANY_BIT, _RETURN = 0x20, 0x15, 0x45, 0x06
@@ -89,8 +98,8 @@ _SET_FLAGS, _WAKE_ON_SAME_CORE = 0x40082104, 1
 _IS_VALID = 0x40082102
 _RESTART = 0x10000000
 _SIGILL, _SIGKILL, _SIGCHLD, _SIGSTOP, _LAST_SIGNAL = 4, 9, 17, 19, 64
-# The others are SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM, SIGPROF and SIGIO.
-_SIGNALS = (_SIGILL, _SIGCHLD, 10, 12, 14, 26, 27, 29)
+_TIMERS = (14, 26, 27)  # SIGALRM, SIGVTALRM and SIGPROF
+_SIGNALS = (_SIGILL, _SIGCHLD, *_TIMERS, 10, 12, 29)  # The last are SIGUSR1, SIGUSR2 and SIGIO.
 # Most programs handle some of the other signals, so those count only once they are sent.
 _SENT_SIGNALS = sorted({*range(1, _LAST_SIGNAL + 1)} - {*_SIGNALS, _SIGKILL, _SIGSTOP})
 _DELIVERY_S = 2.0  # within which a sent signal arrives
@@ -164,12 +173,14 @@ def _install_filter(processor: _Processor, has_reads: bool) -> int:
         if call.read and not has_reads:
             continue
         body = [notify]
-        if call.flags is not None:
+        if call.flags is not None and not call.has_flags_in_memory:
             load = (_LOAD, 0, 0, 16 + 8 * call.flags)
             if call.read:
                 body = [load, (_IF_ANY_BIT, 0, 1, call.skipped_flags), allow, notify]
             elif not has_reads:
                 body = [load, (_IF_ANY_BIT, 0, 1, _WRITING), notify, allow]
+        if call == _STAT_AT:  # The scan at a barrier makes this call for every file.
+            body = [(_LOAD, 0, 0, 16), (_IF_EQUAL, 0, 1, OWN_CALL_DESCRIPTOR), allow, *body]
         steps += [(_IF_EQUAL, 0, len(body), number), *body]
     for number, position, signals in (
         (processor.sigaction, 0, _SIGNALS),
@@ -219,19 +230,22 @@ def _serve(
         fcntl.ioctl(listener, _SET_FLAGS, _WAKE_ON_SAME_CORE)
     poll = select.poll()
     poll.register(listener, select.POLLIN)
-    handlers = _SignalHandlers(listener)
+    harmless = HarmlessCauses()
+    handlers = _SignalHandlers(listener, harmless)
     next_id = None
     last_call_s = 0.0
     while poll.poll()[0][1] & select.POLLIN:
         with suppress(OSError):  # The caller has just been interrupted.
             data = fcntl.ioctl(listener, _RECEIVE, bytes(_NOTIFICATION.size))
             id, pid, *arguments = _NOTIFICATION.unpack(data)
+            now_s = time.monotonic()
+            harmless.see_call(pid, now_s)
             # IDs are consecutive, so a gap is a call that was withdrawn before its response.
             if next_id not in (None, id) and (
-                handlers.may_interrupt(last_call_s) or is_signalled()
+                handlers.may_interrupt(last_call_s) or is_signalled() or not harmless.has_any(now_s)
             ):
                 on_interrupt()
-            last_call_s = time.monotonic()
+            last_call_s = now_s
             (number,) = struct.unpack_from("i", data, _CALL_OFFSET_BYTES)
             try:
                 if number == processor.sigaction:
@@ -257,8 +271,9 @@ class _SignalHandlers:
     Other handlers stay as they are, because a time-out may rely on the interruption.
     """
 
-    def __init__(self, listener: int) -> None:
+    def __init__(self, listener: int, causes: HarmlessCauses) -> None:
         self._listener = listener
+        self._causes = causes
         self._harmless = {0, 1}  # These stand for the default action and for ignoring.
         self.can_fail_calls = False
         self._delivered_s = 0.0
@@ -288,9 +303,12 @@ class _SignalHandlers:
                 handler, flags = struct.unpack("QQ", os.pread(memory.fileno(), 16, action_address))
                 if signal == _SIGILL:  # Bash has one handler for all signals that end it.
                     self._harmless.add(handler)
-                if handler in self._harmless or flags & _RESTART:
+                if handler in self._harmless:
                     return
-                if signal == _SIGCHLD:
+                if flags & _RESTART:
+                    if signal in _TIMERS:
+                        self._causes.see_restarting_timer(pid)
+                elif signal == _SIGCHLD:
                     data = struct.pack("Q", flags | _RESTART)
                     os.pwrite(memory.fileno(), data, action_address + 8)
                 else:
@@ -302,9 +320,14 @@ class _SignalHandlers:
 def _report(
     pid: int, call: _Call, arguments: list[int], on_write: OnWrite, on_read: OnRead
 ) -> None:
+    if call == _CREATE_RING:
+        on_write("", 0)
+        return
     if not (path := _path_of(pid, call, arguments)):
         return
     flags = os.O_WRONLY | os.O_TRUNC if call.flags is None else arguments[call.flags]
+    if call.has_flags_in_memory:
+        flags = int.from_bytes(_read_memory(pid, flags, 8), sys.byteorder)
     if call.read:
         on_read(path, call.read, pid)
     elif flags & _WRITING:
@@ -313,11 +336,15 @@ def _report(
         on_read(path, "check" if flags & _NO_CONTENT else "open", pid)
 
 
+def _read_memory(pid: int, address: int, num_bytes: int) -> bytes:
+    with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
+        return os.pread(memory.fileno(), num_bytes, address)
+
+
 def _path_of(pid: int, call: _Call, arguments: list[int]) -> str:
     path = ""
     if call.path is not None:
-        with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
-            data = os.pread(memory.fileno(), _MAX_PATH_BYTES, arguments[call.path])
+        data = _read_memory(pid, arguments[call.path], _MAX_PATH_BYTES)
         if call.read == "connect":
             if not data.startswith(struct.pack("H", socket.AF_UNIX)):
                 return ""

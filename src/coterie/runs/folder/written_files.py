@@ -26,6 +26,7 @@ import psutil
 
 from coterie.config.run_names import BASE_FILES_FOLDER
 from coterie.machine.files.atomic_file import replace_file
+from coterie.machine.files.own_status import own_lstat
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, OWN_FILES
 
 RECORDS_FOLDER = "script-files"  # in the run folder
@@ -41,7 +42,6 @@ NODE_COPY_VARIABLE = "COTERIE_NODE_COPY"  # names the folder around a Ray node's
 JOB_CACHE_VARIABLE = "COTERIE_JOB_CACHE"
 WRITER_FILE = "writer"  # appears there once the files of that machine count as the job's
 # While a restarted script catches up, these functions are replaced by ones that hide its changes.
-_lstat = os.lstat
 _mkdir = os.mkdir
 _replace = os.replace
 _rmdir = os.rmdir
@@ -89,7 +89,7 @@ class Record:
 def stamp_of(path: str | Path) -> str:
     """Return a file's size and modification time, or "" if it does not exist."""
     try:
-        status = _lstat(path)
+        status = own_lstat(path)
     except OSError:
         return ""
     return f"{status.st_size} {status.st_mtime_ns}"

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 
 LOG_VARIABLE = "COTERIE_WATCH"  # the path of the log
 READS_VARIABLE = "COTERIE_WATCH_READS"  # is set if this machine may lack a file
-FILTER_VARIABLE = "COTERIE_WATCH_FILTER"  # is set if the system reports the calls of native code
+# If the system reports the calls of native code, this is the descriptor with which `lstat` is not.
+FILTER_VARIABLE = "COTERIE_WATCH_FILTER"
 NAMES_VARIABLE = "COTERIE_WATCH_VARIABLES"  # those that differ here, joined by equal signs
 REQUIRED_VARIABLE = "COTERIE_REQUIRED_VARIABLES"  # A process that reads one of these ends.
 EXIT_CANNOT_RUN = 78  # of an agent whose machine cannot give the job what it needs
@@ -81,6 +82,7 @@ class _Watcher:
         self._names = {*filter(None, os.environ.get(NAMES_VARIABLE, "").split("="))}
         self._required = os.environ.get(REQUIRED_VARIABLE, "").split("=")
         self._has_filter = FILTER_VARIABLE in os.environ
+        self._own_descriptor = int(os.environ.get(FILTER_VARIABLE, 0))
         self._store = os.path.join(os.path.dirname(os.path.dirname(self._log)), "")
         self._standard = (os.path.dirname(os.__file__), os.path.join(sys.base_prefix, "DLLs"))
         self._first_import_path = {*sys.path}
@@ -93,10 +95,14 @@ class _Watcher:
         sys.addaudithook(self._audit)
         if self._has_reads:
             os.makedirs = self._quietly(os.makedirs)
-            for name in ("stat", "listdir", "scandir"):
-                setattr(os, name, self._looking(getattr(os, name), is_listing=name != "stat"))
+            os.path.realpath = self._resolving(os.path.realpath)
+            os.lstat = _in_place_of(os.lstat, self._look_at_link)
+            for name in ("stat", "readlink"):
+                setattr(os, name, self._looking(getattr(os, name), is_listing=False))
+            for name in ("listdir", "scandir"):
+                setattr(os, name, self._looking(getattr(os, name), is_listing=True))
             if os.name == "nt":  # These do not call `stat` there.
-                for name in ("exists", "isfile", "isdir"):
+                for name in ("exists", "isfile", "isdir", "islink", "lexists"):
                     setattr(os.path, name, self._looking(getattr(os.path, name), False))
             for folder in sys.path:  # The interpreter has listed them while it started.
                 self._see(IGNORED, folder)
@@ -137,7 +143,7 @@ class _Watcher:
         if path == self._log or "__pycache__" in path:
             return
         if is_read:
-            if not _exists(path):
+            if not self._exists(path):
                 kind = ABSENT
             elif kind == ABSENT or (kind == READ and not self._counts_read(path)):
                 return
@@ -159,7 +165,7 @@ class _Watcher:
             return
         if event == "open":
             kind = kind_of_open(args[2])
-            if kind and _is_folder(args[0]):  # `tempfile` opens its files by their folder's name.
+            if kind and self._is_folder(args[0]):  # `tempfile` opens files by their folder's name.
                 return
             # Without a mode, the event is from `os.open`, whose path may be relative to any folder.
             if kind or args[1]:
@@ -264,12 +270,55 @@ class _Watcher:
                     if error.errno is None:  # The job's own handler has raised it.
                         raise
 
-        # Unlike a function, this stays unbound in a class, where `pathlib` and `glob` store it.
-        wrapper = functools.update_wrapper(functools.partial(look), original)
-        for known in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
-            if original in known:
-                known.add(wrapper)
-        return wrapper
+        return _in_place_of(original, look)
+
+    def _look_at_link(self, path: Any, *, dir_fd: int | None = None) -> os.stat_result:
+        if dir_fd is not None:
+            return _lstat(path, dir_fd=dir_fd)
+        try:
+            return self._own_lstat(path)
+        except FileNotFoundError:
+            if not (self._is_quiet.get() or self._is_own.get()):
+                self._see(ABSENT, path)
+            raise
+
+    def _own_lstat(self, path: Any) -> os.stat_result:
+        """Call `lstat` without the filter, which would take that for a read of native code."""
+        if not (self._has_filter and path):
+            return _lstat(path)
+        text = os.fsdecode(path)
+        try:
+            whole = text if text.startswith("/") else f"{os.getcwd()}/{text}"
+            return _lstat(whole, dir_fd=self._own_descriptor)
+        except OSError as error:
+            error.filename = os.fspath(path)
+            raise
+
+    def _exists(self, path: str) -> bool:
+        try:
+            self._own_lstat(path)
+        except (OSError, ValueError):
+            return False
+        return True
+
+    def _is_folder(self, file: Any) -> bool:
+        try:
+            # The filter would take a failed `stat` for a read of the job.
+            return self._exists(file) and stat.S_ISDIR(_stat(file).st_mode)
+        except (OSError, TypeError, ValueError):
+            return False
+
+    def _resolving(self, realpath: Callable[..., Any]) -> Any:
+        @functools.wraps(realpath)
+        def resolve(*args: Any, **options: Any) -> Any:
+            # Unless it is strict, it needs none of the folders that it looks for.
+            token = self._is_quiet.set(self._is_quiet.get() or not options.get("strict"))
+            try:
+                return realpath(*args, **options)
+            finally:
+                self._is_quiet.reset(token)
+
+        return resolve
 
     def _quietly(self, makedirs: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(makedirs)
@@ -309,20 +358,13 @@ class _Watcher:
         kind.__iter__ = read_all
 
 
-def _exists(path: str) -> bool:
-    try:
-        _lstat(path)
-    except (OSError, ValueError):
-        return False
-    return True
-
-
-def _is_folder(file: Any) -> bool:
-    try:
-        # The filter would take a failed `stat` for a read of the job.
-        return _exists(file) and stat.S_ISDIR(_stat(file).st_mode)
-    except (OSError, TypeError, ValueError):
-        return False
+def _in_place_of(original: Callable[..., Any], function: Callable[..., Any]) -> Any:
+    # Unlike a function, this stays unbound in a class, where `pathlib` and `glob` store it.
+    wrapper = functools.update_wrapper(functools.partial(function), original)
+    for known in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
+        if original in known:
+            known.add(wrapper)
+    return wrapper
 
 
 def watch() -> None:
