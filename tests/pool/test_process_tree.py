@@ -3,8 +3,10 @@
 import json
 import os
 import re
+import subprocess
 import sys
 import threading
+from contextlib import ExitStack
 from pathlib import Path
 
 import psutil
@@ -17,11 +19,12 @@ from coterie.machine.host import lent_agents
 from coterie.machine.host.identity import machine_id
 from coterie.machine.host.lent_agents import Family
 from coterie.machine.host.pause import lending_folder
+from coterie.machine.host.stray_processes import StrayProcesses
 from coterie.machine.processes.parent_process import is_alive
 from coterie.pool import time_limit
 from coterie.pool.hosting import BACKGROUND_STOPPED, home_of
 from coterie.workspaces.session import EXIT_FILE, Setup
-from tests.support import like_windows
+from tests.support import like_windows, process_checks
 from tests.support.paused_pool import PausedPool, until
 from tests.support.private_network import SOURCES, private_network
 
@@ -165,6 +168,74 @@ def test_the_time_of_earlier_starts_counts_until_the_job_is_resumed(tmp_path, mo
     assert not used.exists()
 
 
+@needs_linux
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_job_object_holds_a_daemon_without_its_variables(tmp_path):
+    variables = os.environ | {"PYTHONPATH": like_windows.python_path(tmp_path)}
+    command = [sys.executable, process_checks.__file__, "check_daemons"]
+    subprocess.run(command, cwd=tmp_path, env=variables, check=True)
+
+
+@needs_linux
+@pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("variables", "folder", "has_limit", "is_named"),
+    [
+        ("", "/", False, True),
+        ("", "/", True, False),  # It cannot be the job's, because it lacks the limit.
+        ("XPC_SERVICE_NAME=org.example.editor", "/", False, False),
+        (f"{lent_agents.LOAN_VARIABLE}=another", "/", False, False),
+        ("", "workspace", True, True),  # A service has started it.
+    ],
+)
+def test_a_process_that_may_be_the_job_s_is_named(
+    tmp_path, monkeypatch, variables, folder, has_limit, is_named
+):
+    (tmp_path / "workspace").mkdir()
+    if not has_limit:
+        monkeypatch.delattr(psutil, "RLIMIT_LOCKS")
+
+    def start_daemon():
+        line = f"env -i {variables} setsid sleep 60 >/dev/null 2>&1 & echo $!"
+        pid = subprocess.check_output(line, shell=True, cwd=tmp_path / folder)
+        daemon = psutil.Process(int(pid))
+        cleaning.callback(daemon.kill)
+        until(lambda: daemon.name() == "sleep")
+        return daemon
+
+    with ExitStack() as cleaning:
+        earlier = start_daemon()
+        strays = StrayProcesses()
+        daemon = start_daemon()
+        if daemon.ppid() != 1:
+            pytest.skip("Another process than the first one adopts daemons here.")
+        found = strays.find(tmp_path / "workspace")
+    assert (daemon in found, earlier in found) == (is_named, False)
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_job_at_home_names_what_a_service_still_runs_in_its_workspace(site):
+    (site.desk.folder / "main.sh").write_text("pwd -P > place; until [ -e go ]; do sleep 0.1; done")
+    site.desk.run("submit", "sh", "main.sh")
+    site.desk.run("pause", "--end")
+    until((site.desk.folder / "place").exists)
+    service = site.desk.python("-c", SERVICE, str(site.desk.folder / "place"))
+    until(lambda: not site.queue.active())
+    job = site.queue.get(1)
+    assert job.state == "done"
+    assert "`sleep` (process " in job.reason, service.output
+
+
+SERVICE = """
+import pathlib, subprocess, sys
+
+folder = pathlib.Path(pathlib.Path(sys.argv[1]).read_text().strip())
+with subprocess.Popen(["sleep", "60"], cwd=folder):
+    (folder / "go").touch()
+"""
 SCRIPT = """
 import subprocess, sys
 from multiprocessing import resource_tracker
@@ -240,4 +311,4 @@ def test_a_process_that_appears_during_a_search_is_awaited(monkeypatch):
     listings = iter([[1, 2], [1, 3]])  # Process 2 forks and exits, and 1 is the one that waits.
     monkeypatch.setattr(psutil, "pids", lambda: next(listings))
     monkeypatch.setattr(Family, "_search", lambda self, pids: [*pids - {2}])
-    assert Background(Family(0, None), [1], "").processes() == [3]
+    assert Background(Family(0, lent_agents.Loan("", 0, "", "")), [1], "").processes() == [3]

@@ -4,6 +4,7 @@ This file runs as `sitecustomize`. Other libraries still see Linux, because thei
 """
 
 import builtins
+import contextlib
 import ctypes
 import errno
 import importlib
@@ -14,6 +15,7 @@ import struct
 import subprocess
 import sys
 import types
+import zlib
 
 import psutil
 
@@ -96,12 +98,29 @@ def imitate_kernel():
     def peek(handle, *arguments):
         fcntl.ioctl(handle.value, 0x541B, arguments[3].contents)  # FIONREAD
 
+    # A job object is a limit that nothing enforces here, and that children inherit.
+    def enter_job(job, _):
+        psutil.Process().rlimit(psutil.RLIMIT_RTTIME, (job.value, psutil.RLIM_INFINITY))
+        return True
+
+    def list_job(job, _, ids, *rest):
+        members = []
+        for process in psutil.process_iter():
+            with contextlib.suppress(psutil.Error):
+                if process.rlimit(psutil.RLIMIT_RTTIME)[0] == job.value:
+                    members.append(process.pid)
+        struct.pack_into(f"II{len(members)}N", ids, 0, len(members), len(members), *members)
+        return True
+
     return types.SimpleNamespace(
+        CreateJobObjectW=lambda _, name: (1 << 40) + zlib.crc32(name.encode()),
+        AssignProcessToJobObject=enter_job,
+        QueryInformationJobObject=list_job,
         CreateEventW=lambda *given: open_event(given[-1], socket.socket.bind),
         OpenEventW=lambda *given: open_event(given[-1], socket.socket.connect),
         SetEvent=lambda handle: events[handle.value].send(b"1"),
         WaitForSingleObject=lambda handle, _: len(events[handle.value].recv(1)) - 1,
-        CloseHandle=lambda handle: events.pop(handle.value).close(),
+        CloseHandle=lambda handle: handle.value in events and events.pop(handle.value).close(),
         LockFileEx=lambda handle, flags, *rest: set_lock(
             handle, fcntl.F_WRLCK if flags & 2 else fcntl.F_RDLCK, not flags & 1, rest[-1]
         ),
@@ -128,7 +147,7 @@ def imitate_processes():
         except psutil.NoSuchProcess:
             return False
 
-    disguise(psutil, pid_exists=pid_exists)
+    disguise(psutil, pid_exists=pid_exists, RLIMIT_LOCKS=LACKING)
     subprocess.Popen.__init__ = start_in_group
     subprocess.Popen._handle_exitstatus = record_unsigned_end
 

@@ -12,6 +12,7 @@ import psutil
 
 from coterie.machine.console import standard_streams
 from coterie.machine.files import file_locks, shared_reads
+from coterie.machine.host import lent_agents
 from coterie.machine.processes import child_process, signals
 from coterie.machine.processes.parent_process import die_with_parent, is_alive
 from coterie.machine.processes.process_replacement import RestartableCommand
@@ -124,6 +125,37 @@ def check_restart():
     child = start(restart_once)
     assert child.communicate()[0].split() == [b"first", b"second"]
     assert child.returncode == 5
+
+
+def run_as_daemon():
+    Path("daemon.new").write_text(str(os.getpid()))
+    os.replace("daemon.new", "daemon")
+    wait_until(lambda: False)
+
+
+def leave_a_daemon():
+    lent_agents.follow_lender()
+    variables = {n: v for n, v in os.environ.items() if n != lent_agents.LOAN_VARIABLE}
+    streams = dict.fromkeys(PIPES, subprocess.DEVNULL)
+    command = [sys.executable, __file__, "run_as_daemon"]
+    child_process.start_process(command, is_detached=True, env=variables, **streams)
+
+
+def check_daemons():
+    """A daemon that has lost its parent and its variable still belongs to its job."""
+    loan = lent_agents.Loan(f"check-{os.getpid()}", os.getpid(), os.getcwd(), "a job")
+    family = lent_agents.Family(0, loan)
+    variables = {lent_agents.LOAN_VARIABLE: loan.mark, "XDG_CONFIG_HOME": os.getcwd()}
+    child = start(leave_a_daemon, env=os.environ | variables)
+    assert child.wait() == 0, child.stdout.read()
+    wait_until(Path("daemon").exists)
+    daemon = psutil.Process(int(Path("daemon").read_text()))
+    try:
+        members = family.members()
+        assert daemon in members
+        assert psutil.Process() not in members
+    finally:
+        daemon.kill()
 
 
 def check_all():

@@ -88,6 +88,11 @@ def test_processes_signals_and_locks_behave_as_elsewhere(windows):
     assert (done.code, done.out) == (0, "well 你好\n"), done.err
 
 
+def test_a_daemon_without_its_variables_belongs_to_its_job(windows):
+    done = windows.finish(windows.python(process_checks.__file__, "check_daemons"))
+    assert done.code == 0, done.err
+
+
 def test_windows_has_the_functions_that_are_used_outside_the_portable_layer(windows):
     names = {
         (node.value.id, node.attr)

@@ -1,4 +1,4 @@
-"""The calls of Windows that stand in for signals, `flock`, `select` and symbolic links."""
+"""The calls of Windows that stand in for signals, sessions, `flock`, `select` and links."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ import ctypes
 import functools
 import importlib
 import os
+import struct
 import subprocess
 import threading
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -23,6 +25,9 @@ O_NOINHERIT = 0x80
 INVALID_HANDLE = ctypes.c_void_p(-1).value
 # Nobody can read a locked byte, so the locks lie beyond the content of their files.
 LOCK_OFFSET_BYTES = 1 << 30
+CURRENT_PROCESS = -1
+JOB_OBJECT_BASIC_PROCESS_ID_LIST = 3
+MAX_JOB_PROCESSES = 4096
 LONG_PATH_PREFIX = "\\\\?\\"
 LONG_SHARE_PREFIX = "\\\\?\\UNC\\"
 
@@ -40,8 +45,34 @@ class _Overlapped(ctypes.Structure):
 def _kernel() -> Any:
     kernel = ctypes.WinDLL("kernel32", use_last_error=True)  # type: ignore[attr-defined]
     kernel.CreateEventW.restype = kernel.OpenEventW.restype = ctypes.c_void_p
-    kernel.CreateFileW.restype = ctypes.c_void_p
+    kernel.CreateFileW.restype = kernel.CreateJobObjectW.restype = ctypes.c_void_p
     return kernel
+
+
+class JobObject:
+    """A named set of processes that all their descendants join, and that none can leave.
+
+    Its name exists only while some process has an instance of this class.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._handle = ctypes.c_void_p(_kernel().CreateJobObjectW(None, name))
+        if self._handle:
+            weakref.finalize(self, _kernel().CloseHandle, self._handle)
+
+    def enter(self) -> None:
+        """Add this process."""
+        _kernel().AssignProcessToJobObject(self._handle, ctypes.c_void_p(CURRENT_PROCESS))
+
+    def pids(self) -> set[int]:
+        """Return the IDs of the processes."""
+        if not self._handle:  # Without one, Windows would list the job of this process.
+            return set()
+        ids = ctypes.create_string_buffer(struct.calcsize(f"II{MAX_JOB_PROCESSES}N"))
+        kind = JOB_OBJECT_BASIC_PROCESS_ID_LIST
+        _kernel().QueryInformationJobObject(self._handle, kind, ids, len(ids), None)
+        _, num_listed = struct.unpack_from("II", ids)
+        return set(struct.unpack_from(f"II{num_listed}N", ids)[2:])
 
 
 def watch_event(name: str, on_set: Callable[[], object]) -> None:

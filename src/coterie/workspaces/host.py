@@ -148,6 +148,7 @@ class WorkspaceHost:
         home, plan, machine = self.home, self.home.plan, visitor.name
         home.state.appended += findings.appended
         home.state.removed_links += findings.removed_links
+        home.note_words("stray", findings.strays, machine)
         for path in findings.absent_outside:
             for job in (job for lost, job in self.lost.items() if lost in path.split("/")):
                 self.failure = self.failure or notes.sentence("lost", [path], job)

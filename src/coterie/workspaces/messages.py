@@ -151,6 +151,7 @@ class Findings(Message, frozen=True):
     unchecked: list[Name] = []  # see `StoredRecords`
     left_outside: list[str] = []
     services: list[str] = []  # the sockets through which it may have started programs
+    strays: list[str] = []  # describes the `StrayProcesses`
     sampled_folders: dict[str, str] = {}  # see `folder_identity`; only some reads were reported
     hard_links: list[list[Name]] = []  # the groups of names that share a file
     pipes: list[Name] = []

@@ -72,6 +72,10 @@ NOTES = {
         "It has used the service at {names} on {machine}. Coterie neither observes nor waits for "
         f"the programs that a service starts. Check their results, or {AT_HOME}."
     ),
+    "stray": (
+        "It has ended while {names} was still running on {machine}. If the job has started that, "
+        "its later files are missing. Let the job wait for its programs, and submit it again."
+    ),
     "uncompared": (
         "It has read {machine}'s own copy of {names}, of which Coterie has compared only the first "
         f"files with yours. Pass that path as an argument and with --input, or {AT_HOME}."

@@ -19,12 +19,14 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.machine.files.written_paths import listen_for_writes
 from coterie.machine.host.lent_agents import UMASK_VARIABLE
+from coterie.machine.host.stray_processes import StrayProcesses
 from coterie.runs.folder.find_run import JOB_NAME_VARIABLE
 from coterie.runs.folder.written_files import (
     JOB_CACHE_VARIABLE,
@@ -85,6 +87,8 @@ class WorkspaceSession:
         self._remote: RemoteWorkspace | None = None
         self._observer: Observer | None = None
         self._missing: set[str] = set()
+        self._find_strays: Callable[[], list[str]] = list
+        self._strays: list[str] = []
         self._resources = ExitStack()
         self._kind = ""
         self._has_ended = threading.Event()
@@ -243,6 +247,8 @@ class WorkspaceSession:
             )
             listener = self._resources.enter_context(listening)
         self._observer = observer
+        if self._kind != "task":
+            self._find_strays = partial(StrayProcesses().describe, location.path)
         return location.model_copy(update={"watch_variables": variables, "listener": listener})
 
     @property
@@ -262,6 +268,8 @@ class WorkspaceSession:
         repeat_until(self._has_ended, send)
         with suppress(OSError, ValueError):
             self._update(exit_code=int((self.own_folder / EXIT_FILE).read_bytes()))
+        if self._has_succeeded and self._is_writer:
+            self._strays = self._find_strays()
         if remote and self._is_writer:
             try:
                 remote.send(self._status.visit, True, self._has_succeeded)
@@ -296,6 +304,7 @@ class WorkspaceSession:
             observer = self._observer
             if observer and has_left:
                 findings = observer.summary(self._missing)
+                findings = findings.model_copy(update={"strays": self._strays})
                 if self._remote:
                     findings = findings.model_copy(update=self._remote.last_findings())
                 values["findings"] = findings

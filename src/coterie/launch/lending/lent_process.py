@@ -79,6 +79,7 @@ class LentProcess:
         self.began_s = time.monotonic()
         self.is_leaving = False
         self._loan = Loan(secrets.token_hex(8), os.getpid(), folder, title)
+        self._job_object = self._loan.job_object()  # Its name must outlive the process.
         self._log = log
         self._family: Family | None = None
         self._kill_at_s = math.inf

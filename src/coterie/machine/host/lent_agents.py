@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import sys
 import time
 import zlib
 from collections.abc import Collection
@@ -17,6 +18,7 @@ from dataclasses import asdict, dataclass
 import psutil
 
 from coterie.errors import EXIT_TERMINATED, JoinError
+from coterie.machine import windows
 from coterie.machine.files.file_locks import lock
 from coterie.machine.host.pause import describe_pause, lending_folder
 from coterie.machine.processes.parent_process import ProcessWatchdog
@@ -30,6 +32,7 @@ CLEAN_UP_S = 1.0  # for the processes that an agent leaves behind
 KILL_TIMEOUT_S = 60.0
 POLL_S = 0.05
 MAX_SEARCHES = 5
+FIRST_LIMIT_MARK = 1 << 32
 
 
 @dataclass(frozen=True)
@@ -52,7 +55,19 @@ class Loan:
 
         Unlike a variable or a session, it also marks a daemon that has given up both.
         """
-        return (1 << 32) + zlib.crc32(self.id.encode())
+        return FIRST_LIMIT_MARK + zlib.crc32(self.id.encode())
+
+    def job_object(self) -> windows.JobObject | None:
+        """Open what holds the agent's descendants on Windows. Its lender keeps that open."""
+        return windows.JobObject(f"coterie-loan-{self.id}") if sys.platform == "win32" else None
+
+
+def has_lasting_mark() -> bool:
+    """Return whether a daemon is recognised here even if it has cleared its variables."""
+    if not hasattr(psutil, "RLIMIT_LOCKS"):
+        return sys.platform == "win32"
+    hard_limit = psutil.Process().rlimit(psutil.RLIMIT_LOCKS)[1]
+    return bool(hard_limit == psutil.RLIM_INFINITY or hard_limit >= 2 * FIRST_LIMIT_MARK)
 
 
 class Family:
@@ -61,6 +76,7 @@ class Family:
     def __init__(self, pid: int, loan: Loan) -> None:
         self.pid = pid
         self._loan = loan
+        self._job_object = loan.job_object()
         self._known: set[psutil.Process] = set()
         self._orphaned_s: float | None = None
         with suppress(psutil.Error):
@@ -79,10 +95,11 @@ class Family:
 
     def _search(self, pids: set[int]) -> list[psutil.Process]:
         known = {*self._known}
+        in_job_object = self._job_object.pids() if self._job_object else set()
         for pid in pids:
             with suppress(psutil.Error, OSError):
                 process = psutil.Process(pid)
-                if self._is_in_session(pid) or self._is_marked(process):
+                if pid in in_job_object or self._is_in_session(pid) or self._is_marked(process):
                     known.add(process)
         for process in [*known]:
             with suppress(psutil.Error):
@@ -146,6 +163,8 @@ def follow_lender() -> None:
         with suppress(psutil.Error, OSError, ValueError):  # The hard limit may be lower.
             own = psutil.Process()
             own.rlimit(psutil.RLIMIT_LOCKS, (loan.limit_mark, own.rlimit(psutil.RLIMIT_LOCKS)[1]))
+    if job_object := loan.job_object():
+        job_object.enter()
     if hasattr(os, "setsid"):
         with suppress(OSError):  # It already leads a session.
             os.setsid()
