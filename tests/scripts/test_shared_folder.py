@@ -424,3 +424,22 @@ def test_two_ranks_of_a_machine_can_try_the_same_rename(machines):
     machines.run("laptop", "os.rename('tmp', 'final')")
     machines.exchange()
     assert (contents(machines.desk), machines.screen) == ({"final/shard": "x"}, "")
+
+
+@pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.parametrize("machine", ["laptop", "desk"])
+def test_results_that_stay_in_a_hidden_folder_of_another_machine_are_named(machines, machine):
+    code = """
+        from coterie.scripts.folder_scan import FolderScan
+        write_watcher.current_watcher()._scan = FolderScan(files)
+        for name in ("out/.best/model.pt", ".staging/last.pt", ".cache/a"):
+            write(name)
+        write(".locks/a", "")
+        os.rename(".staging/last.pt", "last.pt")
+    """
+    machines.run(machine, code)
+    machines.exchange()
+    screen = machines.screen
+    assert ("do not get out/.best in" in screen) == (machine == "laptop"), screen
+    assert not any(name in screen for name in (".staging", ".cache", ".locks"))

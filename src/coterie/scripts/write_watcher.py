@@ -50,9 +50,11 @@ SCAN_S = 2.0
 SCAN_SHARE = 0.02  # of one core, at most
 CACHE_VARIABLE = re.compile(r"\w+_CACHE(_DIR|_HOME)?|(HF|TORCH|KERAS)_HOME")
 CACHE_FOLDERS = ("AppData", "Caches")  # of Windows and macOS
+HIDDEN_FOLDER = re.compile(r"([^/]+/)*?\.[^/]*(?=/)")
 CHANGED = "the script has changed a file that the run did not create"
 OUTSIDE = "a symbolic link leads out of the project folder"
 ELSEWHERE = "the script has saved it outside the project folder"
+HIDDEN = "it is a hidden folder. If it holds results, give it a name without a leading dot"
 UNKNOWN_WRITER = (
     "Coterie cannot tell whether the script has written it. If it is a result, save it in a new "
     "subfolder that the script creates"
@@ -208,6 +210,7 @@ class WriteWatcher:
             self.scan(skips_open="none")
             if self._scan and self.files.is_joined and not self.files.is_workspace:
                 self._withhold_outside()
+                self._withhold_hidden()
 
     def _withhold_outside(self) -> None:
         """Have the run name the results that stay on this machine, outside the project folder."""
@@ -222,6 +225,13 @@ class WriteWatcher:
             is_cache = any(UNWATCHED.fullmatch(p) or p in CACHE_FOLDERS for p in path.parts)
             if is_elsewhere and not is_cache and path.is_file():
                 self._withhold(path.as_posix(), ELSEWHERE)
+
+    def _withhold_hidden(self) -> None:
+        """Have the run name the hidden folders in which the script has left files here."""
+        for path in list(self._created) if self._is_main() else ():
+            found = HIDDEN_FOLDER.match(self.name_of(path))
+            if found and os.path.isfile(path) and os.path.getsize(path):  # A lock is empty.
+                self._withhold(found[0], HIDDEN)
 
     @contextmanager
     def saving(self) -> Iterator[None]:

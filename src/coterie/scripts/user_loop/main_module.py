@@ -2,22 +2,69 @@
 
 from __future__ import annotations
 
+import builtins
 import runpy
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from importlib.machinery import PathFinder
 from pathlib import Path
 from traceback import walk_tb
+from typing import Any
+
+from coterie.errors import JobError
+from coterie.machine.dependencies.patching import patched
 
 
 def run_main(path: Path) -> None:
     """Run a script in this thread."""
     try:
-        _keep_picklable(runpy.run_path(str(path), run_name="__main__"))
+        with _refusing_hidden_modules(path.parent):
+            _keep_picklable(runpy.run_path(str(path), run_name="__main__"))
     except BaseException as end:
         for frame, _ in walk_tb(end.__traceback__):
             _keep_picklable(frame.f_globals)
         raise
+
+
+def _hidden_modules(folder: Path) -> dict[str, str]:
+    """Return the files in a folder in place of which this process has loaded a standard module."""
+    hidden = {}
+    for name in sys.stdlib_module_names.intersection(sys.modules):
+        loaded = getattr(sys.modules[name], "__spec__", None)
+        if loaded and loaded.has_location:  # Otherwise, it also wins under plain Python.
+            own = PathFinder.find_spec(name, [str(folder)])
+            if own and own.origin and own.origin != loaded.origin:
+                hidden[name] = own.origin
+    return hidden
+
+
+@contextmanager
+def _refusing_hidden_modules(folder: Path) -> Iterator[None]:
+    """Stop a script that would get a standard module where plain Python gives it its own."""
+    if not (hidden := _hidden_modules(folder)):
+        yield
+        return
+
+    def check_import(
+        plain_import: Any,
+        name: str,
+        globals: Any = None,
+        locals: Any = None,
+        fromlist: Any = (),
+        level: int = 0,
+    ) -> Any:
+        file = None if level else hidden.get(name.partition(".")[0])
+        importer = str((globals or {}).get("__file__")) if file else ""
+        if file and Path(importer).is_relative_to(folder) and "-packages" not in importer:
+            raise JobError(
+                f"{file} has the name of a standard module that Coterie has already imported, so "
+                "the script cannot import it. Rename it."
+            )
+        return plain_import(name, globals, locals, fromlist, level)
+
+    with patched(builtins, "__import__", check_import):
+        yield
 
 
 def _keep_picklable(script_globals: Mapping[str, object]) -> None:
