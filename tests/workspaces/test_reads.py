@@ -176,6 +176,17 @@ def test_a_file_outside_the_project_is_named_unless_it_is_the_same(tmp_path, is_
     assert ("rows.csv on laptop" in job.end()) != is_same
 
 
+def test_a_file_that_a_job_has_missed_and_then_created_in_a_shared_folder_is_not_lacking(tmp_path):
+    job = Started(submit(inputs=["."]))
+    job.enter()
+    (state := tmp_path / "store/state").mkdir(parents=True)
+    observer = Observer(state, job.remote.path, False)
+    (path := tmp_path / "scratch").touch()
+    (state / "observed").write_text(f"m{path}\0")
+    job.report(**dict(observer.news()))
+    assert not job.end()
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize("is_edited", [True, False])
 def test_code_that_was_not_frozen_is_named_if_it_has_changed(is_edited):

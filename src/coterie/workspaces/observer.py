@@ -157,12 +157,14 @@ class Observer:
         new = self._new_records(is_last)
         read = [path for path in new[log.READ] | new[log.LISTED] if self._is_users(path)]
         code = new[log.EXECUTED] - self._seen[log.REPLACED] if self._is_at_home else set()
+        # If both machines share the folder, what the job has created since is also at home.
+        stamped = [*read, *filter(os.path.exists, new[log.ABSENT])]
         return Findings(
             absent=self._names(new[log.ABSENT]),
             listed=self._names(new[log.LISTED]),
             absent_outside=self._outside(new[log.ABSENT]),
             read_outside=self._outside(read),
-            stamps={n: stamp_of(os.path.realpath(p)) for p in read for n in self._outside([p])},
+            stamps={n: stamp_of(os.path.realpath(p)) for p in stamped for n in self._outside([p])},
             live_code=self._outside(
                 p for p in map(os.path.realpath, code) if not self._is_tools(p)
             ),
