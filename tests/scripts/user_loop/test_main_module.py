@@ -14,6 +14,7 @@ from coterie.scripts.user_loop.main_module import as_main, run_main
     [
         ("from statistics import mean", True),
         ("try: import statistics\nexcept ImportError: pass", True),
+        ("import metrics_of_script", True),
         ("import json, os", False),  # Python's own `os` also wins in a direct run.
         ("exec('import statistics', {'__file__': '/library.py'})", False),
     ],
@@ -22,6 +23,7 @@ def test_a_script_stops_if_its_module_is_hidden_by_a_standard_one(tmp_path, sour
     plain_import = builtins.__import__
     for name in ("statistics.py", "os.py"):
         (tmp_path / name).write_text("def mean(values): return max(values)")
+    (tmp_path / "metrics_of_script.py").write_text("import statistics")
     (script := tmp_path / "train.py").write_text(source)
     with as_main(script, []):
         if is_refused:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +19,7 @@ import psutil
 from coterie.machine.host.lent_agents import LOAN_VARIABLE, has_lasting_mark, holds_memory
 
 EXIT_S = 1.0  # in which a helper, such as a resource tracker, follows its program
+POLL_S = 0.05
 INIT_PID = 1  # which adopts the processes whose parents have ended
 # Launchd is also the parent of applications and services, but names them in this variable.
 SERVICE_VARIABLE = "XPC_SERVICE_NAME"
@@ -93,5 +95,7 @@ def _is_daemon(process: psutil.Process) -> bool:
 
 
 def _still_running(processes: Collection[psutil.Process]) -> list[psutil.Process]:
-    _, alive = psutil.wait_procs(processes, EXIT_S)
-    return sorted(filter(holds_memory, alive), key=lambda each: each.pid)
+    deadline_s = time.monotonic() + EXIT_S
+    while any(map(holds_memory, processes)) and time.monotonic() < deadline_s:
+        time.sleep(POLL_S)
+    return sorted(filter(holds_memory, processes), key=lambda each: each.pid)

@@ -14,12 +14,13 @@ from typing import Any
 
 from coterie.errors import JobError
 from coterie.machine.dependencies.patching import patched
+from coterie.machine.dependencies.user_modules import is_user_module
 
 
 def run_main(path: Path) -> None:
     """Run a script in this thread."""
     try:
-        with _refusing_hidden_modules(path.parent):
+        with _refusing_hidden_modules(path.absolute().parent):
             _keep_picklable(runpy.run_path(str(path), run_name="__main__"))
     except BaseException as end:
         for frame, _ in walk_tb(end.__traceback__):
@@ -55,8 +56,7 @@ def _refusing_hidden_modules(folder: Path) -> Iterator[None]:
         level: int = 0,
     ) -> Any:
         file = None if level else hidden.get(name.partition(".")[0])
-        importer = str((globals or {}).get("__file__")) if file else ""
-        if file and Path(importer).is_relative_to(folder) and "-packages" not in importer:
+        if file and _is_of_script(globals or {}, folder):
             raise JobError(
                 f"{file} has the name of a standard module that Coterie has already imported, so "
                 "the script cannot import it. Rename it."
@@ -65,6 +65,12 @@ def _refusing_hidden_modules(folder: Path) -> Iterator[None]:
 
     with patched(builtins, "__import__", check_import):
         yield
+
+
+def _is_of_script(module_globals: Mapping[str, Any], folder: Path) -> bool:
+    name = module_globals.get("__name__")
+    is_in_folder = Path(module_globals.get("__file__") or "").is_relative_to(folder)
+    return name == "__main__" or (is_in_folder and is_user_module(name))
 
 
 def _keep_picklable(script_globals: Mapping[str, object]) -> None:
