@@ -1,7 +1,9 @@
 """A script never gets a standard module in place of its own."""
 
 import builtins
-import statistics  # noqa: F401
+import secrets  # noqa: F401
+import statistics
+import sys
 
 import pytest
 
@@ -9,26 +11,39 @@ from coterie.errors import JobError
 from coterie.scripts.user_loop.main_module import as_main, run_main
 
 
+def run(folder, source):
+    plain_import = builtins.__import__
+    (script := folder / "train.py").write_text(source)
+    with as_main(script, []):
+        run_main(script)
+    assert builtins.__import__ is plain_import
+    assert sys.modules["statistics"] is statistics
+
+
 @pytest.mark.parametrize(
-    ("source", "is_refused"),
+    "source",
     [
-        ("from statistics import mean", True),
-        ("try: import statistics\nexcept ImportError: pass", True),
-        ("import metrics_of_script", True),
-        ("import json, os", False),  # Python's own `os` also wins in a direct run.
-        ("exec('import statistics', {'__file__': '/library.py'})", False),
+        "from statistics import mean; assert mean([1, 3]) == 3",
+        "import statistics as a, statistics as b; assert a is b",
+        "from metrics_of_script import statistics; assert statistics.mean([1, 3]) == 3",
+        "from statistics import KEY; assert KEY == 'own'",
+        "import os; assert not hasattr(os, 'mean')",  # Python's `os` also wins in a direct run.
+        "exec('import statistics; assert statistics.mean([1, 3]) == 2', {'__file__': '/lib.py'})",
     ],
 )
-def test_a_script_stops_if_its_module_is_hidden_by_a_standard_one(tmp_path, source, is_refused):
-    plain_import = builtins.__import__
+def test_a_script_gets_its_own_module_and_libraries_the_standard_one(tmp_path, source):
     for name in ("statistics.py", "os.py"):
-        (tmp_path / name).write_text("def mean(values): return max(values)")
+        (tmp_path / name).write_text("from secrets import KEY\nmean = max")
+    (tmp_path / "secrets.py").write_text("KEY = 'own'")
     (tmp_path / "metrics_of_script.py").write_text("import statistics")
-    (script := tmp_path / "train.py").write_text(source)
-    with as_main(script, []):
-        if is_refused:
-            with pytest.raises(JobError, match=r"statistics\.py has the name"):
-                run_main(script)
-        else:
-            run_main(script)
-    assert builtins.__import__ is plain_import
+    try:
+        run(tmp_path, source)
+    finally:
+        sys.modules.pop("metrics_of_script", None)
+
+
+def test_a_script_stops_if_its_package_is_hidden(tmp_path):
+    (tmp_path / "statistics").mkdir()
+    (tmp_path / "statistics" / "__init__.py").touch()
+    with pytest.raises(JobError, match="cannot import `statistics`"):
+        run(tmp_path, "try: import statistics\nexcept ImportError: pass")
