@@ -443,3 +443,28 @@ def test_results_that_stay_in_a_hidden_folder_of_another_machine_are_named(machi
     screen = machines.screen
     assert ("do not get out/.best in" in screen) == (machine == "laptop"), screen
     assert not any(name in screen for name in (".staging", ".cache", ".locks"))
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_what_other_programs_leave_in_a_hidden_folder_of_another_machine_is_named(machines):
+    for name in (".data/rows.csv", "a/b/.last/model.pt"):
+        (machines.laptop / name).parent.mkdir(parents=True)
+        (machines.laptop / name).write_text("old")
+    code = """
+        import subprocess, time
+        from coterie.scripts.folder_scan import FolderScan
+        time.sleep(0.1)  # The files above must be older than the scan.
+        write_watcher.current_watcher()._scan = FolderScan(files)
+        for name in (".best/1/model.pt", "a/b/.last/model.pt", ".cache/a", ".idea/a", ".own/a"):
+            if (folder := os.path.dirname(name)) == ".own":
+                os.mkdir(folder)
+            code = f"import os; os.makedirs({folder!r}, exist_ok=True)"
+            code += f"; open({name!r}, 'w').write('x')"
+            subprocess.run([sys.executable, "-Sc", code])
+    """
+    machines.run("laptop", code)
+    machines.exchange()
+    screen = machines.screen
+    assert all(name in screen for name in (".best", "a/b/.last", ".own")), screen
+    assert not any(name in screen for name in (".data", ".cache", ".idea"))

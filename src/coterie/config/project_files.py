@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 PACKAGE_FOLDERS = {"site-packages", "dist-packages", "node_modules"}
 ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
+TOOL_FOLDERS = re.compile(
+    r"\.(git\w*|hg|svn|dvc|venv|idea|vscode|[tn]ox|\w+_cache|ipynb_checkpoints)"
+)
 
 
 def is_in_project(root: str | Path, name: str | Path) -> bool:

@@ -21,6 +21,7 @@ from typing import Any, Literal, NamedTuple
 import psutil
 
 from coterie.config.hidden_secrets import PRIVATE_FILE
+from coterie.config.project_files import TOOL_FOLDERS
 from coterie.machine.files.own_status import own_lstat
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.written_files import (
@@ -34,7 +35,7 @@ from coterie.runs.folder.written_files import (
     stamp_of,
     timestamp_ns,
 )
-from coterie.transport.fetch.shared_folder import CODE_NAME
+from coterie.transport.fetch.shared_folder import CODE_NAME, is_hidden
 
 MAX_OUTPUT_ENTRIES = 20_000  # in all output folders
 MAX_OTHER_ENTRIES = 5_000  # in all other folders, which may hold a dataset
@@ -173,6 +174,27 @@ class FolderScan:
                 is_alone = file.is_output and not is_foreign(self._output_of(file.name))
                 self._classify(file, _is_during(file.changed_ns, waits), is_alone, others, found)
         return found
+
+    def changed_hidden_folders(self) -> list[str]:
+        """Return the hidden folders that have new content. Call this only after the last scan."""
+        unentered = [name for each in self._folders for name in self._unentered_subfolders(each)]
+        outermost = (name for name in (*self._folders, *unentered) if not is_hidden(name))
+        return sorted(n for n in outermost if is_hidden(f"{n}/") and self._has_new_content(n))
+
+    def _has_new_content(self, top: str) -> bool:
+        folders = [top]
+        while folders:
+            folder = folders.pop()
+            path = self._files.project / folder
+            if TOOL_FOLDERS.fullmatch(path.name) or not self._files.is_watched(f"{folder}/x"):
+                continue
+            limit = MAX_OUTPUT_ENTRIES if self._is_changed(folder) else MAX_FOLDER_ENTRIES
+            for entry, status in _list(path, limit):
+                if entry.is_dir(follow_symlinks=False):
+                    folders.append(f"{folder}/{entry.name}")
+                elif status.st_size and _changed_ns(status) >= self._began_ns:  # A lock is empty.
+                    return True
+        return False
 
     def _output_of(self, name: str) -> str:
         """Return the innermost output folder that holds a file, or else the file's own folder."""

@@ -210,7 +210,7 @@ class WriteWatcher:
             self.scan(skips_open="none")
             if self._scan and self.files.is_joined and not self.files.is_workspace:
                 self._withhold_outside()
-                self._withhold_hidden()
+                self._withhold_hidden(self._scan)
 
     def _withhold_outside(self) -> None:
         """Have the run name the results that stay on this machine, outside the project folder."""
@@ -226,12 +226,14 @@ class WriteWatcher:
             if is_elsewhere and not is_cache and path.is_file():
                 self._withhold(path.as_posix(), ELSEWHERE)
 
-    def _withhold_hidden(self) -> None:
+    def _withhold_hidden(self, scan: FolderScan) -> None:
         """Have the run name the hidden folders in which the script has left files here."""
         for path in list(self._created) if self._is_main() else ():
             found = HIDDEN_FOLDER.match(self.name_of(path))
             if found and os.path.isfile(path) and os.path.getsize(path):  # A lock is empty.
                 self._withhold(found[0], HIDDEN)
+        for name in scan.changed_hidden_folders() if self._is_main() else ():
+            self._withhold(name, HIDDEN, may_be_foreign=True)
 
     @contextmanager
     def saving(self) -> Iterator[None]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+from coterie.config.project_files import TOOL_FOLDERS
 from coterie.transport.fetch.download import list_blocks
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.transport.fetch.files import block_hash, describe
@@ -116,7 +117,7 @@ class Intake:
     def _is_safe(self, name: str, entry: Entry, content: Path) -> bool:
         """Check that a change stays in the project, and adds no code that the project lacks."""
         home = self._home
-        is_of_tool = any(tree.TOOL_FOLDERS.fullmatch(each) for each in name.split("/"))
+        is_of_tool = any(TOOL_FOLDERS.fullmatch(each) for each in name.split("/"))
         if is_of_tool or not all(map(self._is_inside, (name, entry.target or name))):
             return False
         relative = home.plan.relative(name).replace("../", "")

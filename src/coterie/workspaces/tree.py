@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 from urllib.parse import quote, unquote
 
-from coterie.config.project_files import ENVIRONMENT_MARKS, PACKAGE_FOLDERS
+from coterie.config.project_files import ENVIRONMENT_MARKS, PACKAGE_FOLDERS, TOOL_FOLDERS
 from coterie.errors import JobError
 from coterie.machine import windows
 from coterie.machine.files.shared_reads import copy_shared
@@ -28,9 +28,6 @@ LINKS_FILE = ".coterie-links"  # records the hard links that stand for symbolic 
 SKIPPED = ("__pycache__", JOINED_FOLDER, LINKS_FILE)
 MAX_MERGED_BYTES = 64 << 20
 JOB_MARK = ".coterie-job"  # in the folders with a job's code and files
-TOOL_FOLDERS = re.compile(
-    r"\.(git\w*|hg|svn|dvc|venv|idea|vscode|[tn]ox|\w+_cache|ipynb_checkpoints)"
-)
 QUOTED_DRIVE = re.compile(r"[A-Za-z]%3A(/|$)|%5C%5C")
 SNAPSHOT_NAME = re.compile(r".+\.code(-\d+)?")
 TOOL_MARKS = {*ENVIRONMENT_MARKS, JOB_MARK, "queue.sqlite"}

@@ -372,7 +372,7 @@ def test_a_shard_in_a_hidden_folder_is_missed_aloud_even_with_a_barrier(run):
     run.barrier()
     with run.rank("desk"):
         os.rename(".tmp", "final")
-    assert run.finish().startswith("final/ may be incomplete")
+    assert "final/ may be incomplete" in run.finish()
 
 
 def test_appending_to_a_file_that_another_machine_has_renamed_is_named(run):
@@ -690,7 +690,9 @@ def test_a_hidden_folder_in_which_a_rank_looks_for_others_files_is_named(run, wr
             Path(".parts", reader).read_text()
         else:
             os.listdir(".parts") if look == "list" else os.path.exists(f".parts/{writer}")
-    assert run.finish().partition(" may be incomplete")[0] == ("" if look == "own" else ".parts/")
+    told = run.finish()
+    assert "Other machines do not get .parts" in told
+    assert ".parts/ may be incomplete" in told if look != "own" else "incomplete" not in told
 
 
 def test_a_barrier_lists_only_changed_folders_while_a_child_runs(tmp_path, monkeypatch):
