@@ -15,6 +15,7 @@ from coterie.machine.files.written_paths import listen_for_writes
 from coterie.runs.folder.written_files import stamp_of
 from coterie.workspaces import messages, stored_records
 from coterie.workspaces.observer import Observer
+from coterie.workspaces.startup import sitecustomize
 from tests.support.started_job import Started, project, submit, write  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("project")
@@ -134,6 +135,23 @@ def test_a_program_whose_calls_bypass_the_filter_is_named():
 
 
 @pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.parametrize(("call", "is_named"), [(5, True), (20, False)], ids=["open", "getpid"])
+def test_a_32_bit_program_that_uses_files_is_named(tmp_path, call, is_named):
+    calls = f"mov ${call}, %eax; mov $0, %ebx; int $0x80; mov $1, %eax; int $0x80"
+    (source := tmp_path / "old.s").write_text(f".globl _start\n_start: {calls}\n")
+    try:
+        program = str(tmp_path / "old")
+        subprocess.run(["gcc", "-m32", "-nostdlib", "-static", "-o", program, source], check=True)
+        subprocess.run([program], check=True)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip("This machine cannot build or run a program for 32-bit x86.")
+    run(job := Started(submit()), program)
+    told = job.end()
+    assert "Coterie cannot see on laptop" in told if is_named else not told, told
+
+
+@pytest.mark.processes
 @pytest.mark.parametrize("shell", ["sh", "bash"])
 @pytest.mark.long
 def test_the_end_of_a_child_does_not_make_a_file_seem_missing(shell):
@@ -174,6 +192,26 @@ def test_a_file_outside_the_project_is_named_unless_it_is_the_same(tmp_path, is_
     job.enter()
     job.report(read_outside=[str(path)], stamps={str(path): stamp_of(path) if is_same else "1 1"})
     assert ("rows.csv on laptop" in job.end()) != is_same
+
+
+@pytest.mark.parametrize("at_home", ["1", "2"])
+def test_a_small_file_with_the_same_size_and_date_is_compared_by_content(
+    tmp_path, at_home, monkeypatch
+):
+    monkeypatch.setattr("coterie.workspaces.observer.CLOCK_ERROR_NS", -(10**9))
+    job = Started(submit(inputs=["."]))
+    job.enter()
+    (state := tmp_path / "store/state").mkdir(parents=True)
+    (path := tmp_path / "rows.csv").write_text("1")
+    os.utime(path, ns=(0, 0))
+    observer = Observer(state, job.remote.path, False)
+    (state / "observed").write_text(f"{sitecustomize.READ}{path}\0")
+    findings = observer.news()
+    path.write_text(at_home)
+    os.utime(path, ns=(0, 0))
+    job.report(**dict(findings))
+    assert findings.read_outside == [str(path)]
+    assert ("rows.csv on laptop" in job.end()) == (at_home == "2")
 
 
 def test_a_file_that_a_job_has_missed_and_then_created_in_a_shared_folder_is_not_lacking(tmp_path):

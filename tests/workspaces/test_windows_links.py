@@ -13,7 +13,7 @@ from coterie.machine import windows
 from coterie.pool import cleaning, freezing
 from coterie.pool.queue import Queue
 from coterie.pool.submission import command_job
-from coterie.workspaces import file_links, foreign_names, messages, plan, snapshot, tree
+from coterie.workspaces import file_links, foreign_names, host, messages, plan, snapshot, tree
 from coterie.workspaces.consent import Consent
 from coterie.workspaces.inside import Location
 from coterie.workspaces.lacks import unlinked_files
@@ -22,12 +22,12 @@ from tests.support.started_job import Started, project, read, submit, write  # n
 pytestmark = pytest.mark.usefixtures("project")
 LARGE = "more than a workspace copies"
 SNAPSHOT = Path("runs/train.code")
+PLAIN_LINK = tree.link
 
 
 @pytest.fixture(autouse=True)
 def without_developer_mode(monkeypatch):
     """Refuse symbolic links within `tree.link`, and let one of Linux stand for a junction."""
-    plain_link = tree.link
 
     def refuse(*_):
         raise OSError(errno.EINVAL, "A required privilege is not held by the client")
@@ -37,7 +37,7 @@ def without_developer_mode(monkeypatch):
             patch.setattr(tree, "os", SimpleNamespace(name="nt", path=os.path))
             patch.setattr(Path, "symlink_to", refuse)
             patch.setattr(windows, "make_junction", os.symlink)
-            plain_link(*arguments)
+            PLAIN_LINK(*arguments)
 
     monkeypatch.setattr(tree, "link", link)
     monkeypatch.setitem(freezing.SCRIPT_LIMITS, "max_bytes", len(LARGE) - 1)
@@ -160,6 +160,26 @@ def test_a_file_above_the_project_is_not_copied_and_counts_as_missed():
     name = job.name("../passwords.txt")
     for findings in ({"absent": [name, job.name("../none.txt")]}, {"listed": [job.name("..")]}):
         assert unlinked_files(job.home, messages.Findings(**findings)) == {name}
+
+
+@pytest.mark.parametrize(
+    ("program", "has_developer_mode", "is_named"),
+    [("sh", False, True), ("sh", True, False), ("python", False, False)],
+)
+def test_a_job_that_cannot_be_observed_is_told_of_the_files_above_the_project(
+    program, has_developer_mode, is_named, monkeypatch, tmp_path
+):
+    monkeypatch.setattr(host, "os", SimpleNamespace(name="nt", path=os.path))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    if has_developer_mode:
+        monkeypatch.setattr(tree, "link", PLAIN_LINK)
+    write(Path(), {"../rows.csv": "rows", "../.bash_history": ""})
+    job = Started(submit(program=program))
+    job.request(messages.ENTER, messages.Application(visit="v", own_token="token").encode())
+    job.report()
+    told = job.end()
+    assert "../rows.csv" in told and "Developer Mode" in told if is_named else not told, told
+    assert ".bash_history" not in told
 
 
 def test_a_damaged_record_of_hard_links_keeps_its_other_entries():

@@ -17,7 +17,7 @@ from coterie.workspaces import messages, notes
 from coterie.workspaces.foreign_names import decode_status
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.intake import Intake
-from coterie.workspaces.lacks import Lacks, unlinked_files
+from coterie.workspaces.lacks import Lacks, nearest_unlinked_files, unlinked_files
 from coterie.workspaces.messages import Application, Findings, Status, WorkspaceChanges
 from coterie.workspaces.offer import WorkspaceOffer
 from coterie.workspaces.tree import Tree, is_within, item_at, scan, stamp_at
@@ -226,6 +226,8 @@ class WorkspaceHost:
                     self.home.create()
             if is_own and not self.present():
                 self.home.adopt_paths()
+            if is_own and os.name == "nt" and plan.kind == "command" and not plan.is_python:
+                self.home.note("unlinked_unobserved", nearest_unlinked_files(self.home))
             admission = self.offer.for_home() if is_own else self.offer.for_other(machine)
             if not admission.refusal:
                 status = Status(visit=machine.visit)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
 
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.written_files import key_of, stamp_of
@@ -13,9 +16,10 @@ from coterie.workspaces.arguments import OF_SYSTEM
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.interpreter import distributions, probe
 from coterie.workspaces.messages import Admission, Findings
-from coterie.workspaces.observer import OF_ACCOUNT, OF_LIBRARY, folder_identity
+from coterie.workspaces.observer import OF_ACCOUNT, OF_LIBRARY, folder_identity, small_file_digest
 from coterie.workspaces.tree import is_within, name_of, parents_of, path_of
 
+NUM_EXAMPLES = 3
 # Libraries look for programs, drivers and containers there.
 OF_MACHINE = re.compile(
     r"/(\.|(run|snap|nix|var/(run|lib|cache|db)|opt/(rocm|cuda|intel|homebrew))\b)|.*/s?bin(/|$)"
@@ -69,7 +73,7 @@ class Lacks:
         runs = [plan.name_of(self._home.run), plan.snapshot]
         for path in (*findings.absent_outside, *findings.read_outside):
             here = _path_at_home(path)
-            if not here or findings.stamps.get(path) == stamp_of(os.path.realpath(here)):
+            if not here or _is_same(findings, path, here):
                 continue
             is_ours = is_within(plan.name_of(here), [*plan.roots, plan.name_of(plan.store)])
             if is_within(plan.name_of(here), runs) or _is_installed(here):
@@ -105,6 +109,29 @@ def unlinked_files(home: HomeWorkspace, findings: Findings) -> set[str]:
     for folder in above.intersection(findings.listed):
         names |= {f"{folder}/{path.name}" for path in path_of(folder).glob("*")}
     return {n for n in names - home.state.initial.keys() if path_of(n).is_file()}
+
+
+def nearest_unlinked_files(home: HomeWorkspace) -> list[str]:
+    """Return examples of the user's files above the project that the workspace at home lacks."""
+    above = [each for root in home.plan.roots for each in parents_of(root)]
+    names = unlinked_files(home, Findings.model_construct(listed=above))
+    own = [name for name in names if not _is_setting(path_of(name))]
+    return sorted(own, key=lambda name: (-name.count("/"), name))[:NUM_EXAMPLES]
+
+
+def _is_same(findings: Findings, path: str, here: str) -> bool:
+    """Compare another machine's file with the user's, by content too if it has a digest."""
+    if findings.stamps.get(path) != stamp_of(os.path.realpath(here)):
+        return False
+    return path not in findings.digests or findings.digests[path] == small_file_digest(here)
+
+
+def _is_setting(path: Path) -> bool:
+    """Check for a hidden file of the account or of Windows, which no job finds through `..`."""
+    with suppress(OSError):
+        if getattr(path.stat(), "st_file_attributes", 0) & stat.FILE_ATTRIBUTE_HIDDEN:
+            return True
+    return path.name.startswith(".") and path.parent == Path(os.path.expanduser("~"))
 
 
 def _is_of_machine(path: str) -> bool:

@@ -140,6 +140,7 @@ class Findings(Message, frozen=True):
     absent_outside: list[str] = []
     read_outside: list[str] = []
     stamps: dict[str, str] = {}  # of those paths outside the workspace that exist by now
+    digests: dict[str, str] = {}  # of the small files among those that it has read
     live_code: list[str] = []  # the Python files outside the workspace that it has run at home
     missing_modules: list[str] = []
     variables: list[str] = []

@@ -109,6 +109,11 @@ NOTES = {
         "It has looked for {names}, which its workspace lacked because Windows allows links to "
         "files only in Developer Mode. Turn that on, or name such files with --input."
     ),
+    "unlinked_unobserved": (
+        "Its workspace lacked the files in the folders above the project, such as {names}, and "
+        "Coterie cannot see whether it needed them. Turn on Developer Mode, without which Windows "
+        "allows no links to files, or name the files that it needs with --input."
+    ),
     "backslash": (
         "It has used {names} on {machine}, where a backslash does not separate folders. Write "
         f"paths with /, or {AT_HOME}."

@@ -13,9 +13,11 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from coterie.machine.files.shared_reads import open_shared
 from coterie.machine.files.written_paths import Read
 from coterie.machine.host.identity import config_folder
 from coterie.runs.folder.written_files import key_of, stamp_of
+from coterie.transport.fetch.files import block_hash
 from coterie.workspaces import roles, tree
 from coterie.workspaces.inside import REPORTING_FILE
 from coterie.workspaces.messages import Findings, is_valid_name
@@ -24,6 +26,8 @@ from coterie.workspaces.startup import sitecustomize as log
 LOG_FILE = "observed"
 GIT_LOG_FILE = "git-trace"
 MAX_PATHS = 1000  # of one kind, in the last report
+MAX_COMPARED_BYTES = 1 << 20  # of a file outside the workspace whose content is compared
+MAX_TOTAL_COMPARED_BYTES = 64 << 20
 CLOCK_ERROR_NS = 2 * 10**9  # Some file systems round the times of files.
 OF_SYSTEM = re.compile(r"/(dev(?!/shm/(?!torch_|sem\.))|proc|sys|run|var/(run|cache))/")
 # Libraries fill these again wherever they run, so they hold no results.
@@ -58,6 +62,14 @@ def folder_identity(path: str) -> str:
     return ""
 
 
+def small_file_digest(path: str) -> str:
+    """Return a digest that no cache has supplied, or "" if the file cannot be read."""
+    if os.path.isfile(path):
+        with suppress(OSError), open_shared(Path(path)) as file:
+            return block_hash(file.read(MAX_COMPARED_BYTES))
+    return ""
+
+
 class Observer:
     """Reads the log of the job's Python processes, and the seccomp filter's reports."""
 
@@ -66,6 +78,7 @@ class Observer:
         self._workspace = workspace
         self._is_at_home = is_at_home
         self._offset_bytes = 0
+        self._compared_bytes = 0
         self._has_hidden_writes = False
         self._has_interrupted_call = False
         self._seen = defaultdict[str, set[str]](set)
@@ -165,6 +178,7 @@ class Observer:
             absent_outside=self._outside(new[log.ABSENT]),
             read_outside=self._outside(read),
             stamps={n: stamp_of(os.path.realpath(p)) for p in stamped for n in self._outside([p])},
+            digests=self._digests(read),
             live_code=self._outside(
                 p for p in map(os.path.realpath, code) if not self._is_tools(p)
             ),
@@ -201,6 +215,18 @@ class Observer:
                 "may_read_variables": bool(seen[log.UNOBSERVED]),
             }
         return news.model_copy(update=values)
+
+    def _digests(self, read: Iterable[str]) -> dict[str, str]:
+        """Return the digests of the small files outside the workspace, smallest first."""
+        items = [(i, p) for p in read if (i := tree.item_at(os.path.realpath(p)))]
+        digests = {}
+        for size_bytes, path in sorted((i.num_bytes, p) for i, p in items if i.kind == "file"):
+            room_bytes = min(MAX_COMPARED_BYTES, MAX_TOTAL_COMPARED_BYTES - self._compared_bytes)
+            for name in self._outside([path]) if size_bytes <= room_bytes else ():
+                self._compared_bytes += size_bytes
+                if digest := small_file_digest(path):
+                    digests[name] = digest
+        return digests
 
     def _is_service(self, path: str) -> bool:
         return bool(SERVICE_SOCKET.search(path)) and os.path.exists(path)

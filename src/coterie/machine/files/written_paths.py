@@ -46,6 +46,7 @@ class _Processor(NamedTuple):
     sigaction: int
     kill: int
     calls: dict[int, _Call]
+    calls_32: tuple[int, ...]  # with which 32-bit programs use paths, which are not reported
 
 
 OBSERVE_VARIABLE = "COTERIE_OBSERVE_WRITES"
@@ -63,6 +64,7 @@ _UNLINK_AT = _Call(1, 0, 2, "check", _REMOVE_FOLDER)
 _OPEN_AT_2 = _Call(1, 0, 2, has_flags_in_memory=True)
 _CREATE_RING = _Call(None)  # With io_uring, a program can use files without further calls.
 _STATX = _Call(1, 0, 2, "check", _EMPTY_PATH)
+_COMMON_CALLS_32 = (5, 8, 9, 10, 33, 38, 83, 195, 196, 425, 437, 439)
 _PROCESSORS = {
     "x86_64": _Processor(
         0xC000003E,
@@ -75,6 +77,7 @@ _PROCESSORS = {
         | {59: _EXECUTE, 217: _LIST, 262: _STAT_AT, 332: _STATX, 42: _CONNECT}
         | {6: _CHECK, 87: _CHECK, 89: _CHECK, 263: _UNLINK_AT, 267: _CHECK_AT}
         | {425: _CREATE_RING, 437: _OPEN_AT_2},
+        (*_COMMON_CALLS_32, *range(295, 308), 353, 383),
     ),
     "aarch64": _Processor(
         0xC00000B7,
@@ -85,6 +88,7 @@ _PROCESSORS = {
         | {49: _CHECK, 48: _CHECK_AT, 439: _CHECK_AT}
         | {221: _EXECUTE, 61: _LIST, 79: _STAT_AT, 291: _STATX, 203: _CONNECT}
         | {35: _UNLINK_AT, 78: _CHECK_AT, 425: _CREATE_RING, 437: _OPEN_AT_2},
+        (*_COMMON_CALLS_32, *range(322, 335), 382, 397),
     ),
 }
 _LOAD, _IF_EQUAL, _IF_ANY_BIT, _RETURN = 0x20, 0x15, 0x45, 0x06
@@ -168,7 +172,11 @@ def report_writes(address: str, has_reads: bool) -> bool:
 
 def _install_filter(processor: _Processor, has_reads: bool) -> int:
     allow, notify = (_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _NOTIFY)
-    steps = [(_LOAD, 0, 0, 4), (_IF_EQUAL, 1, 0, processor.architecture), allow, (_LOAD, 0, 0, 0)]
+    body = [(_LOAD, 0, 0, 0)]
+    for number in processor.calls_32:
+        body += [(_IF_EQUAL, 0, 1, number), notify]
+    steps = [(_LOAD, 0, 0, 4), (_IF_EQUAL, len(body) + 1, 0, processor.architecture), *body, allow]
+    steps.append((_LOAD, 0, 0, 0))
     for number, call in processor.calls.items():
         if call.read and not has_reads:
             continue
@@ -246,9 +254,11 @@ def _serve(
             ):
                 on_interrupt()
             last_call_s = now_s
-            (number,) = struct.unpack_from("i", data, _CALL_OFFSET_BYTES)
+            number, architecture = struct.unpack_from("iI", data, _CALL_OFFSET_BYTES)
             try:
-                if number == processor.sigaction:
+                if architecture != processor.architecture:
+                    on_write("", 0)
+                elif number == processor.sigaction:
                     handlers.see(id, pid, *arguments[:2])
                 elif number == processor.kill:
                     handlers.see_sent(*(ctypes.c_int(each).value for each in arguments[:2]))
