@@ -2,6 +2,7 @@
 
 import itertools
 import math
+from collections import deque
 from dataclasses import dataclass
 from functools import partial
 
@@ -135,6 +136,34 @@ def test_a_teacher_that_a_repeated_step_updates_twice_is_named():
         assert ["saw `teacher` one update ahead" in text for text in agent.warnings] == [True]
 
 
+@pytest.mark.parametrize("kind", [float, torch.tensor, int])
+@pytest.mark.parametrize("updates_first", [True, False])
+def test_a_single_number_that_the_loss_of_a_repeated_step_sees_ahead_is_named(kind, updates_first):
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        running, logged = {"baseline": kind(1.0)}, {"total": 0.0, "step": 0}
+        me.register_state(running=running, logged=logged)
+        for _ in me.epochs(4):
+            for x, y in loader:
+                if updates_first:
+                    running["baseline"] = running["baseline"] + kind(2.0)
+                optimizer.zero_grad()
+                nn.functional.mse_loss(model(x), y + 0.1 * running["baseline"]).backward()
+                logged["total"] += model.bias.item()
+                logged["step"] += 1
+                optimizer.step()
+                if not updates_first:
+                    running["baseline"] = running["baseline"] + kind(2.0)
+        return model.state_dict()
+
+    agents = failure(train, 9)
+    if not updates_first:
+        assert_as_alone(train, agents)
+    for agent in agents if updates_first else ():
+        assert not agent.result["bias"].allclose(train(SingleAgent())["bias"])
+        assert ["saw `running` one update ahead" in text for text in agent.warnings] == [True]
+
+
 def resume(train, at):
     save = SendState(group_version=1, ticket=at, includes_model=True)
     (first,) = run_agents(train, {"a": [group(1, "a"), *steps(1, 0, at, {"a": 8}), save]})
@@ -177,19 +206,19 @@ def test_a_late_agent_continues_in_the_loop_that_the_group_has_reached(stages, a
 @pytest.mark.parametrize("stages", TWO_STAGES)
 @pytest.mark.parametrize("at", [9, 12, 13])
 def test_a_run_that_resumes_in_its_second_stage_keeps_the_files_of_the_first(stages, at, tmp_path):
-    contents = []
+    contents = {}  # The script would be warned of a list that it has not registered.
 
     def train(me):
         def save(model):
             with guard_files(me._file_status):
                 torch.save(model.state_dict(), tmp_path / "torch")
             me.save(tmp_path / "coterie")
-            contents.append([path.read_bytes() for path in sorted(tmp_path.iterdir())])
+            contents[len(contents)] = [path.read_bytes() for path in sorted(tmp_path.iterdir())]
 
         return TWO_STAGES[stages](me, save=save)
 
     assert_as_alone(TWO_STAGES[stages], resume(train, at))
-    before, after = contents
+    before, after = contents.values()
     assert before == after
 
 
@@ -340,6 +369,27 @@ def test_the_totals_that_a_returning_loop_lacks_in_its_epoch_are_named():
     first, late = late_start(train, 10)
     assert not first.warnings
     assert ["a resume: `losses`, `total`." in text for text in late.warnings] == [True]
+
+
+@pytest.mark.parametrize("start", [late_start, resume])
+def test_the_flags_strings_and_lists_that_a_loop_has_lost_are_named(start):
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        is_warm, phase, scales, pool, recent = False, "first", [1.0, 1.0], [], deque(maxlen=3)
+        is_verbose, title, sizes = False, me.name, [3, 1]
+        for epoch in me.epochs(4):
+            for batch in loader:
+                is_odd, line = epoch % 2 == 1, f"{title} {sizes} {epoch}"
+                take_step(model, optimizer, [x * scales[is_warm] / len(phase) for x in batch])
+                recent.append(is_verbose and is_odd and line)
+            if epoch == 0:
+                is_warm, phase, scales[1] = True, "later", 0.5
+                pool.append("replayed")
+
+    *others, last = start(train, 10)
+    assert not any(each.warnings for each in others)
+    names = "a resume: `is_warm`, `phase`, `pool`, `recent`, `scales`."
+    assert [names in text for text in last.warnings] == [True], last.warnings
 
 
 def test_resumed_and_late_rollouts_say_what_starts_again():

@@ -746,6 +746,7 @@ class GroupAgent(ScriptAgent):
             self._state.files = files
             self.loop.handoff.while_waiting = self._state.waiting
             self.loop.before_first_batch = self._state.rewind_for_repeated_step
+            self.loop.before_backward = self._state.note_early_updates
         if self._state.files and (self.restores_loop or self._count_round):
             sources = self._state.variables, self.loop_variables
             self._state.replayed = ReplayedVariables(self.loop.model, *sources)

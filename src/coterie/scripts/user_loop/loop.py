@@ -121,6 +121,7 @@ class ScriptLoop(StepSupply):
         self.loss_check: LossCheck | None = None
         self.report_inexact = warn
         self.before_first_batch: Callable[[], None] = lambda: None  # of each step
+        self.before_backward: Callable[[], None] = lambda: None
         self.on_step_in_late_epoch: Callable[[], None] = lambda: None
         self.on_cut_step: Callable[[], None] = lambda: None
         self.batch_ratio = 1.0
@@ -318,6 +319,7 @@ class ScriptLoop(StepSupply):
     @contextmanager
     def backward(self, loss: Tensor) -> Iterator[bool]:
         """Attribute a backward pass to the current batch, and yield whether it was replaced."""
+        self.before_backward()
         step = self.open_step
         is_unclear = self._prefetch or self.is_reading or (step and step.has_queued)
         if self.pace is Pace.UNKNOWN and is_unclear:

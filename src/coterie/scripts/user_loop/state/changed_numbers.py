@@ -2,14 +2,18 @@
 
 Whether a number is training state cannot be seen from outside: it may as well be a time, or a sum
 over one agent's samples. Such numbers are therefore not assigned to, but only compared with the
-values that they had at the same step before. A list of numbers is compared by its length.
+values that they had at the same step before. Flags, strings and lists are compared through a
+number that summarises them.
 """
 
 from __future__ import annotations
 
 import math
 import sys
+import zlib
+from collections import deque
 from collections.abc import Collection, Iterable
+from itertools import islice
 from numbers import Real
 from typing import Any
 
@@ -21,6 +25,9 @@ UNRESTORED_WARNING = (
     "These variables of the script changed during training, and were not restored after a failure "
     "or a resume: {names}. If training or saving depends on one of them, {remedy}."
 )
+MAX_COMPARED_ITEMS = 32  # at the end of a list
+MAX_ITEM = 2**64  # An infinite item would hide the changes of all others.
+MAX_COMPARED_CHARACTERS = 1000  # at the end of a string
 
 
 class ChangedNumbers:
@@ -109,15 +116,24 @@ def unrestored_warning(keys: Iterable[Key], remedy: str) -> str:
 
 
 def _as_number(value: Any) -> Any:
-    """Return the length of a list of numbers, such as an epoch's losses, or else the value."""
-    is_history = type(value) is list and (not value or _is_plain_number(value[-1]))
-    return len(value) if is_history else value
+    """Return a number that changes with a flag, a string or a list, or else the value itself."""
+    kind = type(value)
+    if kind in (list, tuple, deque):
+        last = islice(reversed(value), MAX_COMPARED_ITEMS)
+        # Reading a tensor would wait for its device.
+        items = (_as_number(each) for each in last if type(each) in (bool, int, float, str))
+        return len(value) + sum(at * n for at, n in enumerate(items, 1) if abs(n) < MAX_ITEM)
+    if kind is str:
+        return len(value) + zlib.crc32(value[-MAX_COMPARED_CHARACTERS:].encode(errors="replace"))
+    if kind is set:
+        return len(value)
+    return int(value) if kind is bool else value
 
 
 def _is_plain_number(value: Any) -> bool:
-    """Return whether a float can hold a value, and it is neither a flag nor a parameter."""
+    """Return whether a float can hold a value, and it is not a parameter."""
     if isinstance(value, int):
-        return type(value) is not bool and value.bit_length() < sys.float_info.max_exp
+        return value.bit_length() < sys.float_info.max_exp
     if type(value) is Tensor:
         return value.ndim == 0 and not (value.is_meta or value.is_complex())
     return isinstance(value, float | Real)

@@ -9,6 +9,7 @@ script is led there with steps whose gradients are discarded.
 from __future__ import annotations
 
 import inspect
+import math
 import sys
 import threading
 from collections import Counter
@@ -60,6 +61,7 @@ UPDATED_TWICE_WARNING = (
 )
 RESTART_RATIO = 5  # how much closer a rate must be to the unrestored one to count as restarted
 State = dict[str, Any]
+Leaf = tuple[str, int]  # an object's name, and the position of a value in its state
 
 
 class ScriptState:
@@ -161,6 +163,7 @@ class LoopState(ScriptState):
         norms = (each for each in loop.model.modules() if isinstance(each, nn.SyncBatchNorm))
         self._shared_norms, self._saved_statistics = nn.ModuleList(norms), list[Tensor]()
         self._pending: State | None = None
+        self._early_updates: set[Leaf] = set()  # before the backward pass of a repeated step
         self._unrestored_rate: float | None = None  # which the script set before it had the state
         self._has_reached_step = False  # of the pending state
         self._loaded_epoch = -1  # of a loaded state's latest step, until the script takes its own
@@ -273,6 +276,12 @@ class LoopState(ScriptState):
         for key, count in counts:
             if type(count) is int and (variable := variables.get(key)):
                 variable.assign(count)
+
+    def note_early_updates(self) -> None:
+        """Note the values that a repeated step has updated before it has computed its loss."""
+        state = self._pending
+        if state is not None and state["position"] == IN_REPEATED_STEP and self._has_reached_step:
+            self._early_updates = {*self._updated(state, ScriptVariables(_script_frame()))}
 
     def begin_epoch(self) -> None:
         if self._pending and self._has_reached_step and self._pending["position"] == ENDED:
@@ -428,15 +437,28 @@ class LoopState(ScriptState):
         self._warn(NOT_RESTORED_WARNING.format(name=".".join(key[1:])))
 
     def _check_updates(self, state: State, variables: ScriptVariables) -> None:
-        """Name the tensors that a repeated step has left with other values than its first try."""
+        """Name the state that a repeated step has left with other values than its first try."""
+        early, self._early_updates = self._early_updates, set()
+        # After one step, any integer may be a counter, which `rewind_first_step` sets back.
+        is_first_step = any(not fields["stride"] for _, fields in state["counters"])
+        for leaf, value in self._updated(state, variables).items():
+            is_array = isinstance(value, Tensor) and value.ndim > 0
+            # A single number that changes only after the backward pass is a count or a total.
+            if is_array or (leaf in early and not (is_first_step and type(value) is int)):
+                self._warn(UPDATED_TWICE_WARNING.format(name=leaf[0]))
+
+    def _updated(self, state: State, variables: ScriptVariables) -> dict[Leaf, object]:
+        """Return the script's tensors and numbers that differ from those of a saved state."""
         objects = self._registered.objects
         compared = [(name, objects.get(name), saved) for name, saved in state["registered"].items()]
         for key, _, saved in state["results"]:
             if variable := variables.get(key):
                 compared.append((".".join(key[1:]), variable.value, saved))
+        updated: dict[Leaf, object] = {}
         for name, own, saved in compared:
-            if _have_other_tensors(state_of(own), saved):
-                self._warn(UPDATED_TWICE_WARNING.format(name=name))
+            pairs = enumerate(zip(tree_leaves(state_of(own)), tree_leaves(saved), strict=False))
+            updated |= {(name, at): one for at, (one, other) in pairs if _differ(one, other)}
+        return updated
 
     def _check_indices(self, state: State, variables: ScriptVariables) -> None:
         """Report the loop indices that are higher in a repeated step than in the first attempt."""
@@ -472,15 +494,13 @@ def _counters_of(state: State) -> dict[Key, StepCounter]:
     return counters
 
 
-def _have_other_tensors(own: object, saved: object) -> bool:
-    """Compare two states, except for their single numbers, which are usually counts and totals."""
-    return any(
-        isinstance(one, Tensor)
-        and isinstance(other, Tensor)
-        and one.ndim > 0
-        and not one.cpu().to_dense().equal(other.cpu().to_dense())
-        for one, other in zip(tree_leaves(own), tree_leaves(saved), strict=False)
-    )
+def _differ(one: object, other: object) -> bool:
+    """Return whether two values are unequal tensors or unequal numbers."""
+    if isinstance(one, Tensor) and isinstance(other, Tensor):
+        return not one.cpu().to_dense().equal(other.cpu().to_dense())
+    if isinstance(one, float) and math.isnan(one):
+        return False
+    return isinstance(one, int | float) and isinstance(other, int | float) and one != other
 
 
 def _script_frame() -> FrameType | None:

@@ -13,7 +13,7 @@ import os
 import sys
 import sysconfig
 from argparse import Namespace
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator, Mapping, MutableMapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -90,7 +90,7 @@ class ScriptVariables:
         owner, frame = self.scopes.get(key[0], ({}, None))
         if frame is None:
             return True
-        is_mutable = len(key) > 2 or isinstance(owner.get(key[1]), Tensor | list)
+        is_mutable = len(key) > 2 or isinstance(owner.get(key[1]), Tensor | list | deque | set)
         return is_carried(frame.f_code, frame.f_lasti, key[1], is_mutable)
 
 
