@@ -71,6 +71,25 @@ def test_a_count_with_the_name_of_a_world_size_is_named(outcome):
     assert "`num_tasks`. Coterie takes that for the world size" in warnings
 
 
+@pytest.mark.parametrize(
+    ("values", "use", "is_warned"),
+    [
+        ("[0.5, 0.5]", "operator.truediv(both, 2)[1]", True),
+        ("[0.5, 0.5]", "both[0] / dist.get_world_size() + operator.truediv(both[1], 2)", True),
+        ("[0.5, 3.0]", "both[0] / dist.get_world_size() + both[1]", False),
+        ("[0.5, 3.0]", "both[0] / both[1]", False),
+        ("[0.5, 0.5]", "both.sum() / len(data)", False),
+    ],
+)
+def test_a_reduced_value_that_may_be_a_mean_or_a_total_is_named(outcome, values, use, is_warned):
+    text = f"""trained(); import operator
+both = torch.tensor({values})
+dist.all_reduce(both)
+result = float({use})"""
+    _, warnings = outcome(text)
+    assert "train.py" in warnings and "ReduceOp.AVG" in warnings if is_warned else not warnings
+
+
 @pytest.mark.parametrize("name", ["k", "args.k", "config.k"])
 def test_a_variable_that_is_assigned_the_world_size_may_have_any_name(outcome, name):
     text = """trained()
@@ -130,7 +149,7 @@ def test_the_names_in_a_condition_for_accumulation_change_nothing(outcome):
 def test_a_count_of_batches_that_equals_the_world_size_is_not_taken_for_it(outcome):
     text = CONDITION.replace("model(x).mean()", "loss = model(x).mean(); (loss / COUNT)")
     text += "\nshown = loss.detach()\ndist.all_reduce(shown)"
-    assert outcome(text, OPTIMIZER="sgd", COUNT="k")[1] == ""
+    assert "`k`" not in outcome(text, OPTIMIZER="sgd", COUNT="k")[1]
     assert "`num_tasks`. Coterie takes" in outcome(text, OPTIMIZER="sgd", COUNT="num_tasks")[1]
 
 

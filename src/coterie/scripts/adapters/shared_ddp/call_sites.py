@@ -45,6 +45,7 @@ class Usage:
     """What a script does with the tensor of one all-reduce."""
 
     averaged: frozenset[int | None]  # the elements that it divides by the world size
+    divided: frozenset[int | None]  # those that it divides by anything after the all-reduce
     divides_loss: bool
     is_ambiguous: bool  # whether one call reduces both means and totals in turn
     sources: frozenset[tuple[Place, str]]  # the variables that it comes from, with their function
@@ -59,6 +60,10 @@ class Usage:
         """Return whether the script divides this element by the world size."""
         return bool(self.averaged & {index, _WHOLE})
 
+    def is_divided(self, index: int) -> bool:
+        """Return whether the script divides this element by anything after the all-reduce."""
+        return bool(self.divided & {index, _WHOLE})
+
     def comes_from(self, loop: Stack) -> bool:
         """Return whether the tensor is computed from something that this loop produces."""
         return bool(self.sources & _written(loop))
@@ -71,6 +76,7 @@ def usage_at(stack: Stack, loops: frozenset[Place] = frozenset()) -> Usage:
     `loops` holds the lines that have iterated over a DataLoader.
     """
     averaged = set[int | None]()
+    divided = set[int | None]()
     sources = set[tuple[Place, str]]()
     divisors = list[Divisor]()
     is_ambiguous = False
@@ -95,6 +101,7 @@ def usage_at(stack: Stack, loops: frozenset[Place] = frozenset()) -> Usage:
                 continue
             if node.lineno <= line and _variables(dividend) & origins:
                 elements = elements or frozenset({_WHOLE})
+            divided |= elements if node.lineno >= line else set()
             averaged |= elements if _is_world_size(divisor, file) else set()
             divisors += [_read_divisor(depth, divisor, file)] if elements else []
         divides_loss |= _divides_loss([each for each in nodes if each.lineno > line], holders)
@@ -104,7 +111,14 @@ def usage_at(stack: Stack, loops: frozenset[Place] = frozenset()) -> Usage:
         sources |= {((file, getattr(function, "lineno", 0)), name) for name in origins}
         is_passed = _is_helper(function, origins, {at for name, at in loops if name == file})
         returned = _returned(nodes, holders)
-    return Usage(frozenset(averaged), divides_loss, is_ambiguous, frozenset(sources), (*divisors,))
+    return Usage(
+        frozenset(averaged),
+        frozenset(divided),
+        divides_loss,
+        is_ambiguous,
+        frozenset(sources),
+        (*divisors,),
+    )
 
 
 def _read_divisor(depth: int, node: ast.expr, file: str) -> Divisor:

@@ -24,6 +24,11 @@ TOTAL_NOTICE = (
     "The script does not divide the values that it reduces at {place} by the world size{others}, "
     "so Coterie treats them as totals over samples. If they are means, use ReduceOp.AVG."
 )
+MEAN_OR_TOTAL_WARNING = (
+    "Coterie cannot tell whether a value that the script reduces at {place} is a mean or a total, "
+    "and treats it as a total over samples. If it is a mean, the result is wrong, so reduce it "
+    "with ReduceOp.AVG. If it is a total, divide it by the number of samples after that line."
+)
 AMBIGUOUS_ERROR = (
     "The loop at {place} reduces both means and totals, which Coterie cannot tell apart. Call "
     "all_reduce on a separate line for each tensor."
@@ -135,7 +140,9 @@ class RankMetrics:
         if not self._training_loop and not self._evaluation_loops:  # all ranks have these values
             return [value * (self._num_ranks if operation == "sum" else 1) for value in values]
         kinds = [_kind_of(usage, at, operation) for at in range(len(values))]
-        if {*kinds} == {"total"} and (place := script_place()) not in self._noticed:
+        if operation == "sum" and self._num_ranks > 1 and _may_be_mean(usage, values, kinds):
+            self._me.warn(MEAN_OR_TOTAL_WARNING.format(place=script_place()))
+        elif {*kinds} == {"total"} and (place := script_place()) not in self._noticed:
             self._noticed.add(place)
             others = f" but by {names}" if (names := divisor_names(usage)) else ""
             self._me.print(TOTAL_NOTICE.format(place=place, others=others))
@@ -202,6 +209,14 @@ class RankMetrics:
         self._num_calls[place] += 1
         batch = f"{self._index} in group {self._group[0]}" if self._is_training else "end"
         return f"{place} epoch {epoch} {batch} call {self._num_calls[place]}"
+
+
+def _may_be_mean(usage: Usage, values: Values, kinds: Sequence[str]) -> bool:
+    """Return whether a supposed total is neither a whole number nor divided by anything."""
+    return any(
+        kinds[at] == "total" and value % 1 > 0 and not usage.is_divided(at)
+        for at, value in enumerate(values)
+    )
 
 
 def _kind_of(usage: Usage, index: int, operation: str) -> str:
