@@ -164,7 +164,12 @@ def test_a_file_above_the_project_is_not_copied_and_counts_as_missed():
 
 @pytest.mark.parametrize(
     ("program", "has_developer_mode", "is_named"),
-    [("sh", False, True), ("sh", True, False), ("python", False, False)],
+    [
+        ("sh", False, True),
+        ("sh", True, False),
+        ("python", False, False),
+        ("python with a child", False, True),
+    ],
 )
 def test_a_job_that_cannot_be_observed_is_told_of_the_files_above_the_project(
     program, has_developer_mode, is_named, monkeypatch, tmp_path
@@ -174,9 +179,9 @@ def test_a_job_that_cannot_be_observed_is_told_of_the_files_above_the_project(
     if has_developer_mode:
         monkeypatch.setattr(tree, "link", PLAIN_LINK)
     write(Path(), {"../rows.csv": "rows", "../.bash_history": ""})
-    job = Started(submit(program=program))
+    job = Started(submit(program=program.split()[0]))
     job.request(messages.ENTER, messages.Application(visit="v", own_token="token").encode())
-    job.report()
+    job.report(has_hidden_writes="child" in program)
     told = job.end()
     assert "../rows.csv" in told and "Developer Mode" in told if is_named else not told, told
     assert ".bash_history" not in told

@@ -160,6 +160,8 @@ class WorkspaceHost:
                     home.note_words("newer_code", [path])
             if os.name == "nt":
                 home.note("unlinked", unlinked_files(home, findings))
+                if findings.has_hidden_writes:
+                    home.note("unlinked_unobserved", nearest_unlinked_files(home))
             return
         lacks.absent_paths.update(findings.absent_outside)
         lacks.missing_modules.update(findings.missing_modules)

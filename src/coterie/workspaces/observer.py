@@ -196,7 +196,9 @@ class Observer:
             "appended": self._names(appended),
             "removed_links": self._names(seen[log.REMOVED_LINK]),
         }
-        if not self._is_at_home:
+        if self._is_at_home:
+            values["has_hidden_writes"] = bool(seen[log.STARTED])
+        else:
             written = seen[log.APPENDED] | seen[log.REPLACED] | seen[log.WRITTEN]
             is_incomplete = not (self._folder / REPORTING_FILE).exists()
             if is_incomplete:
