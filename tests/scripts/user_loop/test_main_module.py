@@ -1,4 +1,4 @@
-"""A script never gets a standard module in place of its own."""
+"""A script or a job's code never gets a standard module in place of its own."""
 
 import builtins
 import secrets  # noqa: F401
@@ -9,6 +9,7 @@ import pytest
 
 from coterie.errors import JobError
 from coterie.scripts.user_loop.main_module import as_main, run_main
+from coterie.tasks.building.references import import_module
 
 
 def run(folder, source):
@@ -47,3 +48,11 @@ def test_a_script_stops_if_its_package_is_hidden(tmp_path):
     (tmp_path / "statistics" / "__init__.py").touch()
     with pytest.raises(JobError, match="cannot import `statistics`"):
         run(tmp_path, "try: import statistics\nexcept ImportError: pass")
+
+
+def test_the_code_of_a_job_file_gets_its_own_module(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "statistics.py").write_text("mean = max")
+    (tmp_path / "model_with_a_mean.py").write_text("from statistics import mean")
+    assert import_module("model_with_a_mean", tmp_path).mean is max
+    assert sys.modules["statistics"] is statistics

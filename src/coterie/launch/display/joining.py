@@ -84,7 +84,7 @@ def key_instructions(endpoint: str, key: str, ships_code: bool, listen_option: s
 
 def _who_can_join(endpoint: str, role: str, everyone: str, listen_option: str) -> str:
     if host_of(endpoint) in LOOPBACK_HOSTS:
-        return f"Only {role} on this machine (set `{listen_option}` to admit others)"
+        return f"Only {role} on this machine (others need a network address in `{listen_option}`)"
     return everyone
 
 
