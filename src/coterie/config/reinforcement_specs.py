@@ -25,7 +25,7 @@ ALGORITHMS = {  # short names for module:class
     "mappo": "coterie.tasks.multi_agent:MAPPO",
     "self-play": "coterie.tasks.multi_agent:SelfPlay",
 }
-SPACE_VERSION: Final = 4  # the newest version of the rules that scale observations and actions
+SPACE_VERSION: Final = 5  # the newest version of the rules that scale inputs, actions and rewards
 MODULE_ID = re.compile(r"\w+(\.\w+)*:[\w.]+[-/][\w./-]+")  # No function has such a name.
 ADAM = "coterie.tasks.reinforcement:Adam"
 _DEFAULTS: Mapping[str, Mapping[str, Any]] = {  # defaults of other job keys
@@ -114,9 +114,9 @@ class ReinforcementSpec(TaskSection):
     model: CallableRef | None = None
     """A function that returns a feature extractor, which maps each observation to a row of
     features. By default, images get a CNN and other observations an MLP."""
-    space_version: Literal[1, 2, 3, 4] | None = None
-    """The version of the rules that scale observations and actions. A new run uses the newest, and
-    a resumed run keeps its own."""
+    space_version: Literal[1, 2, 3, 4, 5] | None = None
+    """The version of the rules that scale observations, actions and rewards. A new run uses the
+    newest, and a resumed run keeps its own."""
     use: UseSpec | None = None
     """How `predict`, `export` and `serve` use the trained policy."""
 

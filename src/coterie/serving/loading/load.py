@@ -229,9 +229,11 @@ def load_trained(
     if task is not None and (model is None or isinstance(model, ReinforcementTask)):
         with seeded_as_trained(source):
             module = task.build()
-            if task.spaces.factors and find_difference(module.state_dict(), weights):
-                task = replace(task, space_version=3)  # A weights file does not state its version.
-                module = task.build()
+            # A weights file does not state its version.
+            for version in (4, 3) if task.spaces.factors else (4,):
+                if version < task.space_version and find_difference(module.state_dict(), weights):
+                    task = replace(task, space_version=version)
+                    module = task.build()
             module = load_weights(module, weights)
     elif model is not None:
         module = load_weights(built_by_user(model, source), weights)

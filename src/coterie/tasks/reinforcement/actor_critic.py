@@ -48,13 +48,17 @@ class ActorCritic(nn.Module):
         source: ModelSource | None = None,
         is_normalised: bool = False,
         width: int = 64,
+        normalises_rewards: bool = False,
     ) -> None:
         super().__init__()
         self.is_discrete = spaces.is_discrete
         self.factors = spaces.factors
         self.is_sampled = False  # whether the trained policy samples its discrete actions
         self.scaled = Scaled(spaces, is_normalised)
-        self.returns = Scaled(Spaces(()), is_normalised)  # running statistics of returns
+        # The running statistics of returns, by which rewards are scaled.
+        self.returns = Scaled(Spaces(()), is_normalised or normalises_rewards)
+        if normalises_rewards:
+            self.returns.register_load_state_dict_pre_hook(_keep_statistics)  # type: ignore[no-untyped-call]
         self.policy, self.value = self._networks(spaces, source, width)
         if spaces.action_size:
             self.log_deviation = nn.Parameter(torch.zeros(spaces.action_size))
@@ -134,6 +138,12 @@ class ActorCritic(nn.Module):
         logs_BA = -0.5 * ((actions - outputs_BA) / self.log_deviation.exp()).square()
         scale = self.log_deviation + LOG_ROOT_TAU
         return (logs_BA - scale).sum(1), (scale + 0.5).sum()
+
+
+def _keep_statistics(module: Scaled, state: dict[str, Tensor], prefix: str, *_: object) -> None:
+    """Supply the statistics of returns, which weights from before `space_version` 5 may lack."""
+    for name, values in module.named_buffers():
+        state.setdefault(prefix + name, values)
 
 
 class Sequences(NamedTuple):

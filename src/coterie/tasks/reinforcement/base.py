@@ -85,8 +85,8 @@ class ReinforcementTask(abc.ABC):
             this is so only if libsumo is loaded.
         gamma: The discount factor.
         width: The width of the hidden layers of the default networks.
-        space_version: The version of the rules that scale observations and actions. A resumed run
-            keeps the version that it was trained with.
+        space_version: The version of the rules that scale observations, actions and rewards. A
+            resumed run keeps the version that it was trained with.
 
     Raises:
         JobError: If an argument is invalid.
@@ -120,7 +120,7 @@ class ReinforcementTask(abc.ABC):
         if self.steps_per_evaluation is not None:
             self._check_counts("steps_per_evaluation")
         self._check_fractions("gamma")
-        self._check(["space_version"], lambda value: value in (1, 2, 3, 4), "1, 2, 3 or 4")
+        self._check(["space_version"], lambda value: value in (1, 2, 3, 4, 5), "from 1 to 5")
         object.__setattr__(self, "name", self.name or _default_name(self.environment))
 
     def _check_counts(self, *names: str) -> None:

@@ -61,8 +61,8 @@ class PPO(ReinforcementTask):
         vf_coef: The weight of the value loss.
         max_grad_norm: The norm to which gradients are clipped.
         normalise: Whether to normalise observations and rewards with running statistics. By
-            default, they are normalised if the actions are continuous, or if the environment has
-            one of Gymnasium's normalising wrappers.
+            default, rewards are always normalised. Observations are normalised if the actions are
+            continuous, or if the environment has one of Gymnasium's normalising wrappers.
         sequence_length: The number of steps of backpropagation through time for a recurrent model.
         deterministic: Whether the trained policy takes the most probable discrete actions instead
             of sampling them. By default, the policy samples if an evaluation shows that to be
@@ -114,7 +114,9 @@ class PPO(ReinforcementTask):
         if is_normalised is None:
             is_normalised = bool(self.spaces.normalisers) or not self.spaces.is_discrete
         kind = RecurrentActorCritic if self.is_recurrent else ActorCritic
-        model = kind(self.spaces, self.model, is_normalised, self.width)
+        # The value network would need many rollouts to grow to the scale of large returns.
+        normalises_rewards = self.normalise is None and self.space_version > 4
+        model = kind(self.spaces, self.model, is_normalised, self.width, normalises_rewards)
         model.is_sampled = self.deterministic is False
         return model
 
