@@ -9,7 +9,8 @@ The commands overlap, because they hardly compute. One seed takes at most ten mi
 
 Stable-Baselines3 trains with its defaults until a default `EvalCallback` reports the target.
 Afterwards, every delivered policy plays new episodes. Their mean is its `true_return`, which has
-the standard error `true_error`.
+the standard error `true_error`. `return` is what the run has printed, and `check_return` is the mean
+of the episodes that have ended it.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import replace
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median, stdev
 from typing import Any, NamedTuple
 
 import torch
@@ -40,6 +41,7 @@ from coterie.launch.start.choose_trainer import launch
 from coterie.runs.checkpoints.best_weights import BEST_FILE, keep_if_better
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_log import StoredEvents
+from coterie.tasks.reinforcement.base import seed_of
 from coterie.training.job_setup import setup_from_job
 from coterie.world import Device, Link, World
 
@@ -52,6 +54,7 @@ MAX_STEPS = 200_000
 MAX_SB3_STEPS = 60_000  # A run that misses the target counts with the steps that it has taken.
 REAL_LIMIT_S = 560.0  # for all commands of a seed
 MAX_REAL_GROUPS = 2  # at a time, so that two cores can step all simulators
+METRICS = ("return", "spread", "episodes", "check_return", "check_episodes")
 SB3 = 0  # stands for Stable-Baselines3 among the numbers of hosts
 
 
@@ -88,21 +91,21 @@ def job_of(task: Task, num_hosts: int, seed: int, **options: Any) -> dict[str, A
 def figures(task: Task, events: Any, seconds: float, num_steps: int) -> dict[str, Any]:
     num_trained = select(events, kind="progress")[-1]["epochs"] * EPOCH_STEPS
     scores = select(events, kind="scores")
-    printed = scores[-1]["metrics"]["return"] if scores else None
+    metrics = scores[-1]["metrics"] if scores else {}
     return {
         "seconds": seconds,
         "steps": num_steps,
         "untrained": 1 - num_trained / num_steps,
-        "return": printed,
-        "episodes": scores[-1]["metrics"]["episodes"] if scores else None,
-        "reached": printed is not None and printed >= task.target,
+        **{name: metrics.get(name) for name in METRICS},
+        "reached": metrics.get("check_return", -math.inf) >= task.target,
     }
 
 
-def true_return(task: Task, algorithm: Any, policy: torch.nn.Module, seed: int) -> dict[str, float]:
+def true_return(task: Task, algorithm: Any, policy: torch.nn.Module) -> dict[str, float]:
     if task.environment == "CartPole-v1":  # The array-native one plays all episodes at once.
         algorithm = replace(algorithm, environment=task.environment)
-    scores = algorithm.play(policy, task.test_episodes, TEST_SEED + seed).scores()
+    # Each policy gets its own episodes, so that their errors cancel in a mean over runs.
+    scores = algorithm.play(policy, task.test_episodes, TEST_SEED + seed_of(policy)).scores()
     error = scores["spread"] / math.sqrt(task.test_episodes)
     return {"true_return": scores["return"], "true_error": error}
 
@@ -114,7 +117,7 @@ def count_alone(task: Task, job: Job) -> dict[str, Any]:
         seconds = START_S + STEP_S * slow.num_steps + task.update_s * result.summary["steps"]
         row = figures(task, events, seconds, slow.num_steps)
         trained = TrainedAgent.of(result.folder)
-    return row | true_return(task, trained.task, trained.model, job.seed)
+    return row | true_return(task, trained.task, trained.model)
 
 
 class Hosts(Simulation):
@@ -137,7 +140,7 @@ def simulate(task: Task, job: Job, num_hosts: int) -> dict[str, Any]:
         assert result.best_weights is not None
         keep_if_better(Path(folder), BEST_FILE, result.best_weights)
         policy = coterie.load(Path(folder, BEST_FILE), model=setup.task, device="cpu", raw=True)
-    return row | true_return(task, setup.task, policy, job.seed)
+    return row | true_return(task, setup.task, policy)
 
 
 def count_sb3(task: Task, seed: int) -> dict[str, Any]:
@@ -214,6 +217,16 @@ def show(title: str, measured: list[Any]) -> None:
     print_table(title, rows, "task hosts", columns)
 
 
+def show_bias(measured: list[Any]) -> None:
+    """Print by how much each kind of return exceeds the true one, on average."""
+    for name, key in itertools.product(TASKS, ("check_return", "return")):
+        rows = (row for row in select(measured, task=name, reached=True) if row["hosts"] != SB3)
+        gaps = [row[key] - row["true_return"] for row in rows]
+        if len(gaps) > 1:
+            error = stdev(gaps) / math.sqrt(len(gaps))
+            print(f"{name}: {key} - true_return = {fmean(gaps):.2f} ± {error:.2f}")
+
+
 def main() -> None:
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=[*TASKS])
@@ -235,6 +248,7 @@ def main() -> None:
         results.add([row := count(case)])
         progress(str(row))
     show("Counts and virtual time", select(results.measured, real=False))
+    show_bias(select(results.measured, real=False))
     show("Whole commands", select(results.measured, real=True))
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Literal
 
 from pydantic import model_validator
@@ -10,6 +10,11 @@ from pydantic import model_validator
 from coterie.config.fields import JobSection, with_short_form
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import JobError
+
+# A policy that reaches a target is measured on new episodes. Metrics with this prefix describe the
+# earlier episodes, which alone decide whether the run ends and whether the weights are the best.
+CHECK = "check_"
+CHECK_EPISODES = f"{CHECK}episodes"
 
 
 class BestMetric(JobSection):
@@ -51,6 +56,16 @@ class WantedWeights(JobSection):
     """The metric of the best weights so far."""
     num_steps: int
     num_epochs: float
+
+
+def deciding_value(metrics: Mapping[str, float], name: str, value: float) -> float:
+    """Return the value on which decisions about a metric rest, given its reported value.
+
+    >>> deciding_value({"check_episodes": 20, "check_return": 480.0}, "return", 470.0)
+    480.0
+    """
+    task, slash, metric = name.rpartition("/")
+    return metrics.get(task + slash + CHECK + metric, value) if CHECK_EPISODES in metrics else value
 
 
 def best_metric_of(best: BestMetric | None, scores: Sequence[str]) -> BestMetric:

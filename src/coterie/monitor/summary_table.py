@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from coterie.config.best_metric import CHECK_EPISODES
 from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.log.event_text import (
     Event,
@@ -64,21 +66,29 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
         "folder": [text_of(summary, "folder")],
     }
     lines = {heading: ", ".join(filter(None, parts)) for heading, parts in rows.items()}
-    notes = [("note", text) for text in (*texts_of(summary, "notes"), _selection_note(summary))]
+    notes = [("note", text) for text in (*texts_of(summary, "notes"), _return_note(summary))]
     notes += [("warning", text_of(each, "warning")) for each in summary.get("baseline") or ()]
     return [(heading, line) for heading, line in (*lines.items(), *notes) if line]
 
 
-def _selection_note(summary: Event) -> str:
-    """Say that a policy's return comes from the same episodes that have selected its weights."""
-    for best in summary.get("best") or ():
-        metrics = metrics_of(best)
-        if "return" in metrics and "episodes" in metrics:
+def _return_note(summary: Event) -> str:
+    """Say how far the return of a run's best policy can be trusted."""
+    scores = [metrics_of(best) for best in summary.get("best") or ()]
+    scores = [each for each in scores if {"return", "episodes"} <= each.keys()]
+    for metrics in scores:
+        if CHECK_EPISODES not in metrics:
             return (
                 f"The best return was selected on {format_number(metrics['episodes'])} episodes, "
                 "so it may be too high. Measure it on new episodes with `coterie evaluate`."
             )
-    return ""
+    if len(scores) != 1:
+        return ""
+    num_episodes = scores[0]["episodes"]
+    error = scores[0].get("spread", math.nan) / math.sqrt(max(1, num_episodes - 1))
+    return (
+        f"The return is the mean of {format_number(num_episodes)} new episodes, with a standard "
+        f"error of {format_number(error)}. They can miss rare failures, so play more with `coterie evaluate`."
+    )
 
 
 def _gain_text(summary: Event) -> str:

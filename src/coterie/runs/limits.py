@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from coterie.config.best_metric import deciding_value
 from coterie.config.federation import FEDERATED_BUDGETS
 from coterie.config.task_specs import BUDGETS
 
@@ -71,8 +72,12 @@ class Limits:
         """Describe the first limit that is reached, or return "" if there is none."""
         for key, limit in self.until.items():
             value = done.get(key, metrics.get(key) if metrics else None)
-            if value is not None and value >= limit:
-                return f"{key} {value:{'.4g' if abs(value) < 1e4 else '.0f'}} reached {limit:g}"
+            if value is None or not deciding_value(metrics or {}, key, value) >= limit:
+                continue
+            text = f"{value:{'.4g' if abs(value) < 1e4 else '.0f'}}"
+            if value >= limit:
+                return f"{key} {text} reached {limit:g}"
+            return f"{key} passed a check for {limit:g}, but was only {text} in new episodes"
         return ""
 
     def fraction(self, done: Mapping[str, float]) -> float | None:

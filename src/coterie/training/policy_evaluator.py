@@ -12,6 +12,7 @@ from typing import Any, TypeGuard
 import torch
 from torch import Tensor, nn
 
+from coterie.config.best_metric import CHECK, CHECK_EPISODES
 from coterie.machine.compute.torch_device import fork_random_state
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.runs.limits import evaluation_time_s
@@ -43,6 +44,7 @@ MIN_BUDGET_STEPS = 500  # of a required evaluation
 UNWATCHED_INTERVAL_STEPS = 2_000
 TIME_MARGIN = 2.0  # Evaluation episodes may be longer than those of training.
 NUM_EPISODES = "episodes"  # the metric that shows the size of an evaluation
+DECIDING_METRICS = ("return", "success")
 
 
 class TrialPlayer:
@@ -125,6 +127,7 @@ def repeat_evaluation(
     """Play the episodes again from which a model has got these metrics."""
     player = TrialPlayer(task, model)
     seed, size, _ = player.load(model.state_dict())
+    seed += int(metrics.get(CHECK_EPISODES, 0)) // size
     seeds = range(seed, seed + int(metrics[NUM_EPISODES]) // size)
     player.assign([Trial(each, size, SAMPLED in metrics) for each in seeds])
     while player.trials:
@@ -235,7 +238,12 @@ class PolicyEvaluator:
         metrics = self.task.metrics_of(episodes)
         check_goals(self._goals, metrics)
         self._baseline.set_scores("the start of training", self._first_scores())
-        return {**metrics, NUM_EPISODES: len(episodes.returns), **self._training_metrics()}
+        metrics |= {NUM_EPISODES: len(episodes.returns), **self._training_metrics()}
+        if evaluation.confirming is not None and evaluation.is_done:
+            scores = evaluation.confirming.scores()
+            metrics |= {CHECK + name: scores[name] for name in DECIDING_METRICS if name in scores}
+            metrics[CHECK_EPISODES] = len(evaluation.confirming.returns)
+        return metrics
 
     def _first_scores(self) -> dict[str, float]:
         """Return a baseline from the first training episodes, which costs no further steps."""

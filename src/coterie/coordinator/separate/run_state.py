@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any, TypeVar
 
+from coterie.config.best_metric import CHECK
 from coterie.config.job import Job
 from coterie.config.task_specs import BUDGETS, SeparateSpec
 from coterie.coordinator.state.base_run import BaseRun
@@ -117,8 +118,12 @@ class SeparateRun(BaseRun):
     def metrics(self) -> dict[str, float]:
         """The metrics. METRIC averages over tasks, and TASK/METRIC over a task's learners."""
         values_of: dict[str, dict[str, list[float]]] = {}
-        for learner in (r for r in self.learners.values() if not r.failure):
-            for metric, value in learner.metrics.items():
+        learners = [learner for learner in self.learners.values() if not learner.failure]
+        names = {name for learner in learners for name in learner.metrics}
+        for learner in learners:
+            # A policy that has passed no check must still count in the mean that ends the run.
+            unchecked = {CHECK + k: v for k, v in learner.metrics.items() if CHECK + k in names}
+            for metric, value in {**unchecked, **learner.metrics}.items():
                 values_of.setdefault(metric, {}).setdefault(learner.task, []).append(value)
         means = {metric: fmean(map(fmean, tasks.values())) for metric, tasks in values_of.items()}
         for metric, tasks in values_of.items():

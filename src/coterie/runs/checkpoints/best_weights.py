@@ -18,7 +18,7 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
-from coterie.config.best_metric import BestMetric
+from coterie.config.best_metric import BestMetric, deciding_value
 from coterie.errors import CheckpointError, CoterieError
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.checkpoints.checkpoint import free_path, write_synced
@@ -66,7 +66,8 @@ class BestScore:
             return False
         if other_value is None or math.isnan(other_value):
             return True
-        return self.value < other_value if self.is_lower_better else self.value > other_value
+        value = deciding_value(self.metrics, self.metric, self.value)
+        return value < other_value if self.is_lower_better else value > other_value
 
     def to_metadata(self) -> dict[str, str]:
         """Return the score as safetensors metadata."""

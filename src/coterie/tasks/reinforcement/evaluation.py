@@ -11,11 +11,12 @@ from typing import NamedTuple
 from coterie.tasks.reinforcement.episodes import Episodes
 
 MIN_EPISODES = 4  # of an evaluation, however long they are
-MIN_CONFIRMING = 5  # episodes that confirm a target, if they are long and agree
-NUM_CONFIRMING = 50  # episodes whose mean confirms a target without a margin
+MIN_CONFIRMING = 4  # episodes that confirm a target, if they are long and agree
+NUM_CONFIRMING = 50  # episodes whose mean needs no margin, unless they belong to a check
 # From each number of episodes on, their mean must exceed a target by so many standard errors.
 MARGINS = {MIN_CONFIRMING: 2.0, 20: 1.0, NUM_CONFIRMING: 0.0}
 MAX_OVERRUN = 1.5  # of a check's budget
+FINAL_FRACTION = 0.5  # of the episodes that have confirmed a target, which are added to measure it
 GROWTH = 1.3  # of the episodes that are requested while the result is open
 
 
@@ -48,17 +49,25 @@ class Evaluation:
     """A sequential evaluation of fixed weights.
 
     Trials count in the order of their seeds, because the first to finish would be the shortest.
+
+    The episodes that confirm a target are partly lucky, so new ones then measure the policy.
+    Their number is fixed in advance and they decide nothing, which keeps their mean unbiased.
     """
 
     rules: EvaluationRules
     first: Trial
     episodes: Episodes | None = None
     is_done: bool = False
-    is_confirmed: bool = False  # whether a target is reached
+    confirming: Episodes | None = None  # that have confirmed a target, before the final episodes
     _greedy: Episodes | None = None  # while sampled actions are tried
     _waiting: dict[Trial, Episodes] = field(default_factory=dict)
     _num_counted: int = 0  # trials
     _num_requested: int = 0
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether a target is reached."""
+        return self.confirming is not None
 
     @property
     def is_promising(self) -> bool:
@@ -67,6 +76,8 @@ class Evaluation:
         Until its first episode has ended, a check is judged by the best recent training episode.
         """
         rules = self.rules
+        if self.is_confirmed:
+            return True
         if self.episodes is not None:
             return self._margin(0.0) >= 0
         if not (rules.is_check and rules.training_returns):
@@ -78,9 +89,13 @@ class Evaluation:
         rules = self.rules
         if self.is_done:
             return []
-        if self.episodes is None:
-            num_spare = rules.spare_steps / rules.expected_length
-            num = int(min(num_players, self._size(rules.expected_length), num_spare))
+        if self.confirming is not None:
+            num = len(self.confirming.returns) + self._final_size(self.confirming)
+        elif self.episodes is None:
+            size = self._size(rules.expected_length)
+            num = int(min(num_players, size, rules.spare_steps / rules.expected_length))
+            if num == size and self.is_promising:  # Idle agents begin the final episodes.
+                num = min(num_players, size + MIN_EPISODES)
         else:
             num_played = len(self.episodes.returns)
             num = self._size(fmean(self.episodes.lengths))
@@ -97,13 +112,16 @@ class Evaluation:
         while not self.is_done and (new := self._waiting.get(self._trial(self._num_counted))):
             self.episodes = self.episodes.joined(new) if self.episodes else new
             self._num_counted += 1
-            self._judge(self.episodes)
+            if self.confirming is None:
+                self._judge(self.episodes)
+            else:
+                self.is_done = len(self.episodes.returns) >= self._final_size(self.confirming)
 
     def result(self) -> Episodes | None:
         """Return the episodes to report, or None if they say too little."""
         episodes = self.episodes
         if self.is_confirmed:
-            return episodes
+            return episodes if self.is_done else self.confirming
         if not self.is_done:  # The episodes that have ended in time would be the short ones.
             return None if self.rules.is_check else self._greedy
         assert episodes is not None
@@ -121,6 +139,11 @@ class Evaluation:
         least = MIN_CONFIRMING if rules.is_check else MIN_EPISODES
         return int(min(rules.max_episodes, max(least, rules.budget_steps / length)))
 
+    def _final_size(self, confirming: Episodes) -> int:
+        """Return the number of episodes that measure a policy after these have confirmed it."""
+        least = MIN_EPISODES if self.rules.is_check else self._size(fmean(confirming.lengths))
+        return max(least, math.ceil(FINAL_FRACTION * len(confirming.returns)))
+
     def _judge(self, episodes: Episodes) -> None:
         rules = self.rules
         num = len(episodes.returns)
@@ -129,15 +152,17 @@ class Evaluation:
         has_enough = is_full and num >= rules.min_confirming
         if has_enough and num_steps >= rules.confirming_steps:
             num_errors = min(margin for least, margin in MARGINS.items() if num >= least)
-            if num < 2 * rules.min_confirming:
+            if rules.is_check or num < 2 * rules.min_confirming:
                 num_errors = max(1.0, num_errors)
-            self.is_confirmed = self._margin(-num_errors) >= 0
-        has_missed = is_full and self._margin(0.0) < 0
+            if self._margin(-num_errors) >= 0:
+                self.confirming = episodes
+                self.episodes = None
+                return
+        self.is_done = is_full and self._margin(0.0) < 0
         if rules.is_check:  # More training settles a close call more cheaply than more episodes.
             is_costly = has_enough and num_steps >= MAX_OVERRUN * rules.budget_steps
-            has_missed = has_missed or is_costly or self._margin(1.0) < 0
-        self.is_done = self.is_confirmed or has_missed
-        if self.is_done and not self.is_confirmed and self._may_sampling_win(episodes):
+            self.is_done = self.is_done or is_costly or self._margin(1.0) < 0
+        if self.is_done and self._may_sampling_win(episodes):
             self._greedy = episodes
             self.first = self.first._replace(is_sampled=True)
             self.episodes = None
