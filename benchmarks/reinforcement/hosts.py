@@ -9,8 +9,8 @@ The commands overlap, because they hardly compute. One seed takes at most ten mi
 
 Stable-Baselines3 trains with its defaults until a default `EvalCallback` reports the target.
 Afterwards, every delivered policy plays new episodes. Their mean is its `true_return`, which has
-the standard error `true_error`. `return` is what the run has printed, and `check_return` is the mean
-of the episodes that have ended it.
+the standard error `true_error`. `return` is what the run has printed, and `check_return` is the
+mean of the episodes that have ended it.
 """
 
 from __future__ import annotations

@@ -111,7 +111,7 @@ def pinned(task, stored, monkeypatch):
         ("separate", None, {"split": "distinct"}),
         ("separate", {"kind": "separate"}, {"split": "random"}),
         ("separate", {"split": "distinct"}, {"split": "distinct"}),
-        ("reinforcement", None, {"space_version": 4}),
+        ("reinforcement", None, {"space_version": 5}),
         ("reinforcement", {"kind": "reinforcement"}, {"space_version": 1}),
         ("reinforcement", {"space_version": 3}, {"space_version": 3}),
         ("supervised", None, {}),
@@ -125,7 +125,7 @@ def test_a_run_pins_the_rules_of_its_task(name, stored, expected, monkeypatch):
 def test_each_separate_policy_keeps_its_own_version(monkeypatch):
     stored = {"tasks": {"a": {"space_version": 2}}}
     tasks = pinned(TASKS["policies"], stored, monkeypatch).tasks
-    assert {name: task.space_version for name, task in tasks.items()} == {"a": 2, "b": 4}
+    assert {name: task.space_version for name, task in tasks.items()} == {"a": 2, "b": 5}
 
 
 @pytest.mark.parametrize(

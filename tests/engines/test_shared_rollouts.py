@@ -102,7 +102,8 @@ def test_no_steps_are_collected_while_a_target_is_being_confirmed():
     task = coterie.PPO(partial(Still, 30), num_environments=3, deterministic=True, **FEW_UPDATES)
     result = run(task, until={"return": 30, "epochs": 20})
     (scores,) = of_kind(result, "scores")
-    num_used = scores["steps"] * BATCH + scores["metrics"]["episodes"] * 30
+    num_episodes = scores["metrics"]["check_episodes"] + scores["metrics"]["episodes"]
+    num_used = scores["steps"] * BATCH + num_episodes * 30
     assert Still.num_steps - num_used < 20  # A few follow until the coordinator stops the run.
 
 
@@ -113,7 +114,8 @@ def test_the_delivered_weights_reproduce_the_return_that_ended_the_run(make):
     metrics = result.summary["metrics"]
     model = make().build()
     model.load_state_dict(load(result.best_weights))
-    assert repeat_evaluation(make(), model, metrics)["return"] == metrics["return"] >= 9
+    assert repeat_evaluation(make(), model, metrics)["return"] == metrics["return"]
+    assert metrics["check_return"] >= 9
 
 
 @pytest.mark.parametrize("make", [ppo, dqn])
@@ -127,7 +129,7 @@ def test_another_trainer_goes_on_to_reach_the_target(make, change):
         result = simulation(make(), until=until, resume=state, names="bc").run()
     else:
         result = run(make(), [Fault("a", 4.1, kind=change, factor=4)], until)
-    assert result.summary["metrics"]["return"] >= 9
+    assert result.summary["metrics"]["check_return"] >= 9
     assert num_updates(result.workers["b"])
 
 
@@ -210,3 +212,12 @@ def test_large_rollouts_are_trained_on_where_they_are(monkeypatch):
 def test_every_algorithm_and_strategy_trains_and_evaluates(make, options):
     result = run(make(), [Fault("c", 1.0, kind="slow", factor=1.7)], **options)
     assert result.summary["metrics"]["episodes"] >= 4
+
+
+def test_a_run_that_has_passed_its_check_trains_on_when_it_is_resumed():
+    task = coterie.PPO(Still, num_environments=3, deterministic=True, **FEW_UPDATES)
+    until = {"return": 10, "epochs": 20}
+    first = run(task, until=until)
+    saved = first.checkpoints[-1]
+    resumed = simulation(task, until=until, resume=ResumeState(saved.files, saved.meta)).run()
+    assert resumed.summary["steps"] > first.summary["steps"]

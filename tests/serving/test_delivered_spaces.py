@@ -140,6 +140,16 @@ def test_earlier_weights_keep_their_combinations(project):
         assert (model(torch.eye(5)).shape, model.action([0]).shape) == ((5, num_outputs), (1, 3))
 
 
+def test_weights_without_statistics_of_returns_still_load(project):
+    make = partial(World, MultiDiscrete([2]))
+    weights = PPO(make, space_version=4).build().state_dict()
+    assert PPO(make).build().state_dict().keys() - weights.keys() >= {"returns.variance"}
+    PPO(make).build().load_state_dict(weights)
+    save_file(weights, "4.safetensors")
+    model = coterie.load("4.safetensors", model=PPO(make), device="cpu")
+    assert model.action([0]).shape == (1, 1)
+
+
 def test_a_module_in_the_project_registers_an_id(project):
     (project / "registers.py").write_text("import tests.support.odd_worlds", "utf-8")
     environment = {"call": "registers:odd/Still-v0", "with": {"length": 3}}

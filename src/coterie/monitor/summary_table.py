@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from coterie.config.best_metric import CHECK_EPISODES
 from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.log.event_text import (
     Event,
@@ -76,7 +75,7 @@ def _return_note(summary: Event) -> str:
     scores = [metrics_of(best) for best in summary.get("best") or ()]
     scores = [each for each in scores if {"return", "episodes"} <= each.keys()]
     for metrics in scores:
-        if CHECK_EPISODES not in metrics:
+        if "check_episodes" not in metrics:
             return (
                 f"The best return was selected on {format_number(metrics['episodes'])} episodes, "
                 "so it may be too high. Measure it on new episodes with `coterie evaluate`."
@@ -87,7 +86,8 @@ def _return_note(summary: Event) -> str:
     error = scores[0].get("spread", math.nan) / math.sqrt(max(1, num_episodes - 1))
     return (
         f"The return is the mean of {format_number(num_episodes)} new episodes, with a standard "
-        f"error of {format_number(error)}. They can miss rare failures, so play more with `coterie evaluate`."
+        f"error of {format_number(error)}. They can miss rare failures, so play more with "
+        "`coterie evaluate`."
     )
 
 

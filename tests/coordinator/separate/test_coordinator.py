@@ -377,3 +377,18 @@ def test_the_return_that_has_reached_the_target_is_the_one_reported() -> None:
         run.receive("a", message, 0.1 * step)
     assert run.run.is_ending
     assert run.run.metrics["return"] == 4.5
+
+
+def test_the_check_of_one_policy_does_not_speak_for_the_others() -> None:
+    policy = {"kind": "reinforcement", "environment": "Taxi-v4"}
+    task = SeparateSpec(tasks={"good": policy, "bad": policy})
+    job = Job(name="x", task=task, optimizer="torch.optim:SGD", batch=8, until={"return": 4})
+    run = SeparateCoordinator(job, num_agents=1)
+    run.start(0.0)
+    connect(run, "a", 0.0)
+    checked = {"return": 3.0, "check_return": 6.0, "check_episodes": 20.0}
+    for name, metrics in (("bad", {"return": -9.0}), ("good", checked)):
+        run.receive("a", learned(name, 1).model_copy(update={"metrics": metrics}), 0.1)
+    assert not run.run.reached_limit()
+    run.receive("a", learned("bad", 2).model_copy(update={"metrics": checked}), 0.2)
+    assert "passed a check for 4" in run.run.reached_limit()

@@ -2,15 +2,20 @@
 
 import itertools
 import math
+import random
 from functools import partial
+from statistics import fmean
 
 import pytest
 import torch
 
 import coterie
 from coterie.agents.separate import agent
+from coterie.config.best_metric import BestMetric
 from coterie.errors import JobError
 from coterie.launch.in_process import single_device
+from coterie.runs.checkpoints.best_weights import BestScore
+from coterie.runs.limits import Limits
 from coterie.tasks.building.kinds import validate_task
 from coterie.tasks.reinforcement import Adam
 from coterie.tasks.reinforcement.episodes import Episodes
@@ -84,13 +89,19 @@ def test_a_time_limit_ends_a_rollout(names, tmp_path, monkeypatch):
     assert Still.num_steps < 100_000
 
 
-def check(returns, length=100):
+def play_check(returns, length=100):
     rules = EvaluationRules({"return": 10}, 20, 500, 500, is_check=True, training_returns=(4, 6))
     evaluation = Evaluation(rules, Trial(0, 1, False))
     while trials := evaluation.open_trials(num_players=4):
         trial = trials[-1]  # The order in which episodes end must not matter.
         evaluation.add(trial, Episodes([returns[trial.seed % len(returns)]], [length]))
-    return evaluation.is_confirmed, len(evaluation.episodes.returns), bool(evaluation.result())
+    return evaluation
+
+
+def check(returns, length=100):
+    evaluation = play_check(returns, length)
+    deciding = evaluation.confirming or evaluation.episodes
+    return evaluation.is_confirmed, len(deciding.returns), bool(evaluation.result())
 
 
 def test_a_check_ends_once_the_evidence_suffices():
@@ -98,6 +109,49 @@ def test_a_check_ends_once_the_evidence_suffices():
     assert check([12], length=5) == (True, 100, True)
     assert check([2, 99]) == (False, 1, False)
     assert check([20, 1]) == (False, 8, False)  # A mean above the target may be luck.
+    assert not check([20, 1], length=5)[0]
+
+
+@pytest.mark.parametrize("later", [-200, 12, 99])
+def test_the_reported_episodes_are_new_and_decide_nothing(later):
+    evaluation = play_check([12] * 5 + [later] * 50)
+    assert evaluation.confirming.returns == [12] * 5
+    assert evaluation.result().returns == [later] * 4
+
+
+def test_a_policy_that_passes_by_luck_gets_an_unbiased_return():
+    draw = random.Random(0)
+    checks = [play_check([draw.gauss(10, 3) for _ in range(20)]) for _ in range(400)]
+    passed = [each for each in checks if each.is_confirmed]
+    assert fmean(fmean(each.confirming.returns) for each in passed) > 11.5
+    assert fmean(fmean(each.result().returns) for each in passed) == pytest.approx(10, abs=0.7)
+
+
+def test_a_target_is_claimed_only_if_the_new_episodes_reach_it():
+    def reason(check_return, value):
+        metrics = {"return": value, "check_return": check_return, "check_episodes": 20}
+        return Limits({"return": 10}).reached({}, metrics)
+
+    assert reason(12, 11) == "return 11 reached 10"
+    assert reason(12, 7) == "return passed a check for 10, but was only 7 in new episodes"
+    assert not reason(9, 11)
+
+
+def test_the_new_episodes_do_not_choose_the_best_weights():
+    metrics = {"return": 7, "check_return": 12, "check_episodes": 20}
+    score = BestScore.of(metrics, BestMetric(metric="return"), 1, 1.0)
+    assert (score.value, score.beats(9), score.beats(13)) == (7, True, False)
+
+
+def test_the_weights_reproduce_the_return_of_the_new_episodes():
+    class Lottery(Counted):
+        def pay(self, action):
+            return self.np_random.random()
+
+    learner = ModelLearner(LearnerSetup(ppo(Lottery), Adam, until={"return": -1}))
+    metrics = learner.score()
+    assert metrics["return"] != metrics["check_return"]
+    assert repeat_evaluation(ppo(Lottery), learner.model, metrics).items() <= metrics.items()
 
 
 @pytest.mark.parametrize(("trained", "tested"), itertools.product([9, 11], repeat=2))
@@ -120,7 +174,7 @@ def test_an_evaluation_that_runs_out_of_time_reports_nothing(value):
 def test_rare_failures_in_training_ask_for_more_episodes():
     schedule = EvaluationSchedule()
     schedule.add_training([(25 + number % 5, 50) for number in range(92)])
-    assert schedule.confirming_episodes(target=45) == 5
+    assert schedule.confirming_episodes(target=45) == 4
     schedule.add_training([(-170, 50)] * 8)
     assert schedule.confirming_episodes(target=45) == 62
 
