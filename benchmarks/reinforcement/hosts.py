@@ -5,7 +5,7 @@ and its time follows from its counts of steps and rollouts. Several hosts run th
 and agents in virtual time, on links of 1 Gbit/s. Both are charged the costs below.
 
 With `--real`, whole `coterie train` commands sleep in each step, and each host is a local agent.
-The commands overlap, because they hardly compute. One seed takes at most ten minutes on two cores.
+The commands overlap and end after ten minutes. They overload two cores, which slows groups most.
 
 Stable-Baselines3 trains with its defaults until a default `EvalCallback` reports the target.
 Afterwards, every delivered policy plays new episodes. Their mean is its `true_return`, which has
