@@ -254,7 +254,7 @@ test-containers: libraries
 # Windows' Python and wheels under Wine. The script says what it needs.
 .PHONY: test-wine
 test-wine: libraries
-	tests/systems/wine.sh env $(WITH_LIBRARIES) tests/systems/test_wine*.py
+	tests/systems/wine.sh env $(WITH_LIBRARIES) $(wildcard tests/systems/test_wine*.py)
 
 # Two real kubelets, in namespaces without a route out. The script says what it needs.
 .PHONY: test-kubernetes

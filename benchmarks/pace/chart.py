@@ -34,8 +34,11 @@ def draw_side(axes: Any, rows: Sequence[Row], side: str, alone_minutes: float) -
             position = hosts, max(minutes)
             axes.annotate(text, position, (4, 5), textcoords="offset points", color=color)
         else:
-            label += f"\n(missed the loss on {hosts})"
-    axes.plot(list(points), list(points.values()), "o-", color=color, label=label)
+            missed = select(rows, side=side, hosts=hosts)
+            longest = max(run["run_s"] for row in missed for run in [row, *row["longer_runs"]]) / 60
+            axes.plot(hosts, longest, "^", color=color, label=f"{label}: not yet at the loss")
+    if len(points) > 1:
+        axes.plot(list(points), list(points.values()), "o-", color=color, label=label)
 
 
 def draw_chart(rows: Sequence[Row], path: Path) -> None:
