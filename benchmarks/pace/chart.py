@@ -58,5 +58,5 @@ def draw_chart(rows: Sequence[Row], path: Path) -> None:
     axes.set_xlabel("Machines, each with one emulated GPU")
     axes.set_ylabel("Minutes to the same held-out loss")
     axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False)
+    axes.legend(frameon=False, loc="lower left", fontsize=9)
     figure.savefig(path, dpi=140)
