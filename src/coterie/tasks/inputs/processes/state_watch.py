@@ -341,8 +341,10 @@ def _items(base: Any, container: Any) -> list[Any]:
 
 
 def _class_values(kind: type) -> list[Any]:
-    # Pickling an instance adds this attribute.
-    return [value for name, value in vars(kind).items() if name != "__slotnames__"]
+    # Pickling an instance adds `__slotnames__`. Since Python 3.14, annotations are cached on use,
+    # and their function refers to the whole namespace of the class.
+    ignored = ("__slotnames__", "__annotations_cache__", "__annotate_func__")
+    return [value for name, value in vars(kind).items() if name not in ignored]
 
 
 @functools.cache
