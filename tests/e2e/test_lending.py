@@ -34,15 +34,16 @@ def test_agents_survive_the_pool_but_neither_a_pause_nor_their_lender(tmp_path):
         (desk.folder / "job.yaml").write_text(yaml.safe_dump(job))
         pool = desk.start("pool")
         staying = laptop.start("join", pool.await_output(CODE)[1], "--stay", "--accept-code")
-        desk.run("submit", "train", "job.yaml")
+        # Otherwise, the pool may move the job to a host that load has made look faster.
+        desk.run("submit", "--min-devices", 2, "train", "job.yaml")
         own, lent = joined_agent(desk), joined_agent(laptop)
 
         pool.process.kill()
         assert "the job small as laptop" in laptop.run("pause")
         assert (is_alive(own), is_alive(lent)) == (True, False)
         next(laptop.home.rglob("agent-0.log")).unlink()
-        pool = desk.start("pool", "--listen", "*:7500")
         laptop.run("pause", "--end")
+        pool = desk.start("pool", "--listen", "*:7500")
         lent = joined_agent(laptop)
         assert is_alive(own)
 
