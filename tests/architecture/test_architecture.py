@@ -224,6 +224,9 @@ def test_only_timestamps_use_the_wall_clock(path: Path) -> None:
     # Restoring a rank compares it with the times of files.
     if where(path).startswith(("coterie/runs/", "coterie/scripts/ranks/restore/")):
         return
+    # It recognises the timestamps in a job's files.
+    if where(path) == "coterie/workspaces/stored_records.py":
+        return
     # These times are stored, and must outlast a reboot.
     stored = ("pause", "changed_scores", "records", "image_cache")
     if where(path).startswith("coterie/pool/") or path.stem in stored:

@@ -222,6 +222,7 @@ class PolicyEvaluator:
             spare_steps=schedule.spare_steps(trained_steps) if occasion == "check" else math.inf,
             expected_length=schedule.expected_length,
             training_returns=tuple(schedule.returns),
+            best_length=schedule.best_length,
             may_sample=task.num_modes > 1,
         )
         schedule.begin(trained_steps)

@@ -119,6 +119,19 @@ def test_the_reported_episodes_are_new_and_decide_nothing(later):
     assert evaluation.result().returns == [later] * 4
 
 
+@pytest.mark.parametrize(("length", "num_final"), [(100, 4), (160, 3), (1_000, 2)])
+def test_the_new_episodes_fit_into_the_budget_of_a_check(length, num_final):
+    assert len(play_check([12], length).result().returns) == num_final
+
+
+def test_idle_agents_begin_only_the_episodes_that_a_good_policy_needs():
+    schedule = EvaluationSchedule()
+    schedule.add_training([(100, 100), (500, 500), (100, 100)])
+    known = {"training_returns": schedule.returns, "best_length": schedule.best_length}
+    rules = EvaluationRules({"return": 475}, 20, 1_400, is_check=True, **known)
+    assert len(Evaluation(rules, Trial(0, 1, False)).open_trials(num_players=8)) == 4 + 2
+
+
 def test_a_policy_that_passes_by_luck_gets_an_unbiased_return():
     draw = random.Random(0)
     checks = [play_check([draw.gauss(10, 3) for _ in range(20)]) for _ in range(400)]
@@ -154,7 +167,7 @@ def test_the_weights_reproduce_the_return_of_the_new_episodes():
     assert repeat_evaluation(ppo(Lottery), learner.model, metrics).items() <= metrics.items()
 
 
-@pytest.mark.parametrize(("trained", "tested"), itertools.product([9, 11], repeat=2))
+@pytest.mark.parametrize(("trained", "tested"), [(9, 9), (9, 11), (11, 9), (11, 11)])
 def test_a_check_is_promising_while_its_latest_evidence_reaches_the_target(trained, tested):
     rules = EvaluationRules({"return": 10}, 20, 500, is_check=True, training_returns=(4, trained))
     evaluation = Evaluation(rules, Trial(0, 1, False))

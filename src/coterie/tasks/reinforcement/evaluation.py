@@ -16,7 +16,8 @@ NUM_CONFIRMING = 50  # episodes whose mean needs no margin, unless they belong t
 # From each number of episodes on, their mean must exceed a target by so many standard errors.
 MARGINS = {MIN_CONFIRMING: 2.0, 20: 1.0, NUM_CONFIRMING: 0.0}
 MAX_OVERRUN = 1.5  # of a check's budget
-FINAL_FRACTION = 0.5  # of the episodes that have confirmed a target, which are added to measure it
+FINAL_FRACTION = 1 / 3  # of the episodes that confirm a target, which are added to measure it
+MIN_FINAL = 2  # episodes, which give a standard error
 GROWTH = 1.3  # of the episodes that are requested while the result is open
 
 
@@ -41,6 +42,7 @@ class EvaluationRules:
     spare_steps: float = math.inf  # that may be spent before any result is known
     expected_length: float = 1.0
     training_returns: Sequence[float] = ()  # the latest ones
+    best_length: float = 1.0  # of the best of those episodes
     may_sample: bool = False  # whether sampled actions may replace greedy ones
 
 
@@ -63,6 +65,7 @@ class Evaluation:
     _waiting: dict[Trial, Episodes] = field(default_factory=dict)
     _num_counted: int = 0  # trials
     _num_requested: int = 0
+    _num_final: int = 0  # episodes
 
     @property
     def is_confirmed(self) -> bool:
@@ -90,12 +93,13 @@ class Evaluation:
         if self.is_done:
             return []
         if self.confirming is not None:
-            num = len(self.confirming.returns) + self._final_size(self.confirming)
+            num = len(self.confirming.returns) + self._num_final
+        elif self.episodes is None and self.is_promising:  # Idle agents begin the final episodes.
+            size = self._size(rules.best_length)
+            num = min(num_players, size + self._final_size(size, rules.best_length))
         elif self.episodes is None:
             size = self._size(rules.expected_length)
             num = int(min(num_players, size, rules.spare_steps / rules.expected_length))
-            if num == size and self.is_promising:  # Idle agents begin the final episodes.
-                num = min(num_players, size + MIN_EPISODES)
         else:
             num_played = len(self.episodes.returns)
             num = self._size(fmean(self.episodes.lengths))
@@ -115,7 +119,7 @@ class Evaluation:
             if self.confirming is None:
                 self._judge(self.episodes)
             else:
-                self.is_done = len(self.episodes.returns) >= self._final_size(self.confirming)
+                self.is_done = len(self.episodes.returns) >= self._num_final
 
     def result(self) -> Episodes | None:
         """Return the episodes to report, or None if they say too little."""
@@ -139,10 +143,13 @@ class Evaluation:
         least = MIN_CONFIRMING if rules.is_check else MIN_EPISODES
         return int(min(rules.max_episodes, max(least, rules.budget_steps / length)))
 
-    def _final_size(self, confirming: Episodes) -> int:
-        """Return the number of episodes that measure a policy after these have confirmed it."""
-        least = MIN_EPISODES if self.rules.is_check else self._size(fmean(confirming.lengths))
-        return max(least, math.ceil(FINAL_FRACTION * len(confirming.returns)))
+    def _final_size(self, num_confirming: int, length: float) -> int:
+        """Return the number of episodes that measure a policy after so many have confirmed it."""
+        if self.rules.is_check:
+            least = int(min(MIN_EPISODES, self.rules.budget_steps / length))
+        else:
+            least = self._size(length)
+        return max(MIN_FINAL, least, math.ceil(FINAL_FRACTION * num_confirming))
 
     def _judge(self, episodes: Episodes) -> None:
         rules = self.rules
@@ -156,6 +163,7 @@ class Evaluation:
                 num_errors = max(1.0, num_errors)
             if self._margin(-num_errors) >= 0:
                 self.confirming = episodes
+                self._num_final = self._final_size(num, fmean(episodes.lengths))
                 self.episodes = None
                 return
         self.is_done = is_full and self._margin(0.0) < 0

@@ -68,6 +68,13 @@ class EvaluationSchedule:
         """The steps that an evaluation episode is expected to take."""
         return max(fmean(self.lengths or [0]), self.test_length) or UNKNOWN_LENGTH
 
+    @property
+    def best_length(self) -> float:
+        """The steps of the best recent training episode, which a good policy would resemble."""
+        if not self.returns:
+            return self.expected_length
+        return self.lengths[self.returns.index(max(self.returns))]
+
     def spare_steps(self, trained_steps: int) -> float:
         """Return the steps that evaluations have left of their share."""
         return EVALUATION_FRACTION * trained_steps - self.spent_steps
