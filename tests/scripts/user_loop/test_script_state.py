@@ -6,6 +6,7 @@ from collections import deque
 from dataclasses import dataclass
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -432,3 +433,26 @@ def test_a_script_that_resumes_with_other_base_weights_is_warned(value):
     (second,) = run_agents(partial(train, value=value), {"a": rest}, first.checkpoint)
     texts = [getattr(each, "text", "") for each in second.sent]
     assert any("values of table" in text for text in texts) == (value != 1.0)
+
+
+@pytest.mark.parametrize("start", [late_start, resume])
+def test_the_tensors_and_arrays_that_a_loop_has_lost_are_named(start):
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        center, counts, queue, memory = torch.zeros(3), np.zeros(4), torch.zeros(300, 300), None
+        scales, table, kept = torch.ones(2), np.arange(6).reshape(2, 3).T, torch.zeros(2)
+        me.register_state(kept=kept)
+        for _ in me.epochs(4):
+            for batch in loader:
+                inputs = batch[0] * scales[0] + table[0, 0] + center.sum() + counts[0]
+                take_step(model, optimizer, [inputs + kept[0] + queue[0, 0], batch[1]])
+                center = 0.9 * center + 0.01 * model.bias.item()
+                counts[1] += 1
+                queue.data[150:] += 0.5
+                kept += 0.01
+                memory = center if memory is None else memory + center
+
+    *others, last = start(train, 10)
+    assert not any(each.warnings for each in others)
+    names = "a resume: `center`, `counts`, `memory`, `queue`."
+    assert [names in text for text in last.warnings] == [True], last.warnings

@@ -2,8 +2,8 @@
 
 Whether a number is training state cannot be seen from outside: it may as well be a time, or a sum
 over one agent's samples. Such numbers are therefore not assigned to, but only compared with the
-values that they had at the same step before. Flags, strings and lists are compared through a
-number that summarises them.
+values that they had at the same step before. Flags, strings, lists and arrays are compared
+through a number that summarises them.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from itertools import islice
 from numbers import Real
 from typing import Any
 
+import numpy as np
+import torch
 from torch import Tensor
 
 from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariables
@@ -28,6 +30,7 @@ UNRESTORED_WARNING = (
 MAX_COMPARED_ITEMS = 32  # at the end of a list
 MAX_ITEM = 2**64  # An infinite item would hide the changes of all others.
 MAX_COMPARED_CHARACTERS = 1000  # at the end of a string
+MAX_COMPARED_ELEMENTS = 1 << 16  # of an array, evenly spaced
 
 
 class ChangedNumbers:
@@ -39,35 +42,49 @@ class ChangedNumbers:
         self._latest: dict[Key, Any] = {}
         self._expected: list[tuple[Key, float, bool]] | None = None  # until they are compared
         self._changed_earlier: set[Key] = set()  # before the latest failure or resume
+        self._are_carried: dict[Key, bool] = {}  # of the variables that have held an array
         self._num_steps = 0
 
     def observe_step(self, variables: ScriptVariables) -> None:
-        """Read the numbers without waiting for a device. Call this at one place in each step."""
+        """Note the numbers at one place in each step. Only the first step waits for a device."""
         self._num_steps += 1
         if self._num_steps.bit_count() == 1:  # searching in every step would be slow
             self._search(variables)
         self._latest = {}
         for prefix, names in self._names.items():
-            if (variable := variables.get((*prefix, ""))) is not None:
-                values = ((name, _as_number(variable.owner.get(name))) for name in names)
-                self._latest |= {
-                    (*prefix, n): _detached(v) for n, v in values if _is_plain_number(v)
-                }
+            if (variable := variables.get((*prefix, ""))) is None:
+                continue
+            for name in names:
+                value = _as_number(variable.owner.get(name))
+                if self._is_followed(variables, (*prefix, name), value):
+                    self._latest[*prefix, name] = _detached(value)
+
+    def _is_followed(self, variables: ScriptVariables, key: Key, value: object) -> bool:
+        if not _is_array(value):
+            return _is_plain_number(value)
+        if key not in self._are_carried:  # Keeping a step's own activations would cost memory.
+            self._are_carried[key] = variables.is_carried(key)
+        return self._are_carried[key]
 
     def _search(self, variables: ScriptVariables) -> None:
         for key, found in variables.search():
             value = _as_number(found)
-            variable = variables.get(key) if value is None or _is_plain_number(value) else None
-            if variable and not variable.is_loop_index:
-                self._names.setdefault(key[:-1], set()).add(key[-1])
-                if self._num_steps == 1:  # a tensor may be changed in place
-                    self._first[key] = None if isinstance(value, Tensor) else value
+            if not (value is None or self._is_followed(variables, key, value)):
+                continue
+            variable = variables.get(key)
+            if variable is None or variable.is_loop_index:
+                continue
+            self._names.setdefault(key[:-1], set()).add(key[-1])
+            if self._num_steps == 1 and _is_array(value):
+                self._first[key] = _as_float(value)
+            elif self._num_steps == 1:  # a tensor may be changed in place
+                self._first[key] = None if isinstance(value, Tensor) else value
 
     def state_dict(self) -> dict[str, Any]:
         """Return each changed number's key and value, and whether the first step had it too."""
         if self._expected is not None:
             return {"changed": self._expected}
-        values = ((key, float(value)) for key, value in self._latest.items())
+        values = ((key, _as_float(value)) for key, value in self._latest.items())
         changed = ((key, value) for key, value in values if self._has_changed(key, value))
         return {"changed": [(key, value, key in self._first) for key, value in changed]}
 
@@ -139,12 +156,36 @@ def _is_plain_number(value: Any) -> bool:
     return isinstance(value, float | Real)
 
 
+def _is_array(value: Any) -> bool:
+    """Return whether a value is a dense array of real numbers, and it is not a parameter."""
+    if type(value) is np.ndarray:
+        return value.dtype.kind in "biuf"
+    if type(value) is not Tensor or value.ndim == 0 or value.layout != torch.strided:
+        return False
+    return not (value.is_meta or value.is_nested or value.is_quantized or value.is_complex())
+
+
+def _as_float(value: Any) -> float:
+    """Return a number, or a sum of an array's elements that also depends on their order."""
+    if not _is_array(value):
+        return float(_detached(value))
+    size = math.prod(value.shape)
+    indices = np.linspace(0, size - 1, min(size, MAX_COMPARED_ELEMENTS), dtype=np.int64)
+    if isinstance(value, Tensor):
+        chosen = value.detach().reshape(-1)[torch.from_numpy(indices)].cpu().double().numpy()
+    else:
+        chosen = value.flat[indices].astype(np.float64)
+    is_usual = np.abs(chosen) < float(MAX_ITEM)
+    weights = np.sqrt(np.arange(2, len(chosen) + 2))
+    return float(size + np.sum(np.where(is_usual, chosen, math.pi) * weights))
+
+
 def _detached(value: Any) -> Any:
     return value.detach() if isinstance(value, Tensor) else value
 
 
 def _are_equal(own: Any, other: float) -> bool:
-    if not _is_plain_number(own):
+    if not (_is_plain_number(own) or _is_array(own)):
         return False
-    value = float(_detached(own))
+    value = _as_float(own)
     return math.isclose(value, other) or (math.isnan(value) and math.isnan(other))

@@ -20,6 +20,7 @@ from pathlib import Path
 from types import CodeType, FrameType, SimpleNamespace
 from typing import Any
 
+import numpy as np
 from torch import Tensor, nn
 
 from coterie.scripts.user_loop.state.carried_variables import is_carried
@@ -27,6 +28,7 @@ from coterie.scripts.user_loop.state.carried_variables import is_carried
 MAX_DEPTH = 2  # as in `self.ema.shadow`
 MAX_ENTRIES = 200  # a larger dict holds data
 _PACKAGE_FOLDER = Path(__file__).parents[3]
+_MUTABLE = (Tensor, np.ndarray, list, deque, set)
 _LIBRARY_FOLDERS = (Path(sysconfig.get_path("stdlib")), _PACKAGE_FOLDER)
 
 Key = tuple[str, ...]  # the function or module, the variable, and any entries within it
@@ -90,7 +92,7 @@ class ScriptVariables:
         owner, frame = self.scopes.get(key[0], ({}, None))
         if frame is None:
             return True
-        is_mutable = len(key) > 2 or isinstance(owner.get(key[1]), Tensor | list | deque | set)
+        is_mutable = len(key) > 2 or isinstance(owner.get(key[1]), _MUTABLE)
         return is_carried(frame.f_code, frame.f_lasti, key[1], is_mutable)
 
 
