@@ -13,6 +13,7 @@ import coterie
 from coterie.agents.separate import agent
 from coterie.config.best_metric import BestMetric
 from coterie.errors import JobError
+from coterie.launch.evaluate import TrainedAgent
 from coterie.launch.in_process import single_device
 from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.runs.limits import Limits
@@ -43,6 +44,13 @@ def test_simulators_are_opened_once_and_closed_at_the_end(tmp_path):
     result = train(task, tmp_path, 32, {"epochs": 3})
     assert (result.exit_code, Counted.num_opened) == (0, 2)
     assert Counted.num_closed >= 2
+
+
+def test_evaluating_a_run_opens_no_more_simulators_than_training(tmp_path):
+    train(ppo(Counted, name="run", steps_per_epoch=32), tmp_path, 32, {"epochs": 1})
+    Counted.num_opened = 0
+    TrainedAgent.of(tmp_path / "run").test(num_episodes=5, seed=0)
+    assert Counted.num_opened == 2
 
 
 def test_lending_a_simulator_does_not_change_training():

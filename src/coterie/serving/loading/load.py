@@ -324,7 +324,9 @@ def _policy_task(source: Source, model: ModelSource | None) -> ReinforcementTask
     spec = source.spec.as_stored() if isinstance(source.spec, ReinforcementSpec) else None
     if isinstance(model, ReinforcementTask):
         version = spec.space_version if spec is not None else None
-        return replace(model, space_version=version or model.space_version)
+        if version is None or version == model.space_version:
+            return model  # A copy of the task would open a simulator besides those that are open.
+        return replace(model, space_version=version)
     if spec is None or (model is None and _is_anonymous(spec)):
         return None
     if model is not None:  # the user's module replaces the network, and only the spaces are read
