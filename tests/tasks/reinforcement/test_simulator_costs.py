@@ -140,6 +140,11 @@ def test_idle_agents_begin_only_the_episodes_that_a_good_policy_needs():
     assert len(Evaluation(rules, Trial(0, 1, False)).open_trials(num_players=8)) == 4 + 2
 
 
+def test_a_doubtful_check_leaves_most_of_a_large_group_to_training():
+    rules = EvaluationRules({"return": 10}, 20, 500, is_check=True, training_returns=(4, 6))
+    assert len(Evaluation(rules, Trial(0, 1, False)).open_trials(num_players=8)) == 4
+
+
 def test_a_policy_that_passes_by_luck_gets_an_unbiased_return():
     draw = random.Random(0)
     checks = [play_check([draw.gauss(10, 3) for _ in range(20)]) for _ in range(400)]

@@ -99,6 +99,8 @@ class Evaluation:
             num = min(num_players, size + self._final_size(size, rules.best_length))
         elif self.episodes is None:
             size = self._size(rules.expected_length)
+            if rules.is_check:  # Its first episode will probably end it.
+                size = min(size, MIN_CONFIRMING)
             num = int(min(num_players, size, rules.spare_steps / rules.expected_length))
         else:
             num_played = len(self.episodes.returns)
