@@ -252,6 +252,7 @@ class LocalAgents(AgentSupervisor):
             kill_with_descendants(process.popen)
             if process.throttle is not None:
                 process.throttle.close()
+        remove_orphan_groups()  # An earlier coordinator's groups may have been in use until now.
 
 
 def _busy_pid(process: ProcessHandle, server: ForkServer | None) -> int:
