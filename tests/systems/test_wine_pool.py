@@ -146,7 +146,12 @@ def test_the_pool_of_the_readme_gives_the_results_of_linux(hosts, pool_system):
     for line in "".join(blocks(ROOT / "README.md", "sh")).splitlines():
         if line.startswith("coterie submit"):
             line = line.replace("HuggingFaceTB/SmolLM2-135M-Instruct", "model")
+            # The owner could finish all these short jobs before the other machine is ready.
+            line = line.replace("submit --sweep", "submit --on other --sweep")
             owner.run(*shlex.split(line, comments=True)[1:])
+            if "--sweep" in line:  # The server would take the machine that these trials need.
+                for name in (f"digits-sweep-{number}" for number in (1, 2, 3)):
+                    owner.run("wait", name)
     assert re.search(r"support +high", owner.run("queue"))
     *finite, _server = sorted(job["id"] for job in jobs_of(owner).values())
     for job in finite:
