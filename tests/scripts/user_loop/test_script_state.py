@@ -357,6 +357,29 @@ def test_epochs_that_follow_the_end_of_the_run_are_reported(train, is_warned):
     assert ["They did not train" in text for text in agent.warnings] == [True] * is_warned
 
 
+@pytest.mark.parametrize(
+    "odd",
+    [
+        torch.zeros(0, 3),
+        torch.zeros(1).expand(10**6, 10**6),
+        torch.zeros(3, dtype=torch.uint32),
+        torch.full((3,), math.nan, dtype=torch.bfloat16),
+        np.array(1.0),
+        np.array(["text"]),
+    ],
+    ids=["empty", "expanded", "unsigned", "nan", "scalar", "text"],
+)
+def test_unusual_arrays_that_do_not_change_are_not_named(odd):
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        constant = odd
+        for _ in me.epochs(4):
+            for batch in loader:
+                take_step(model, optimizer, batch, 0.1 / (1 + constant.ndim))
+
+    assert not any(each.warnings for each in late_start(train, 10))
+
+
 def test_the_totals_that_a_returning_loop_lacks_in_its_epoch_are_named():
     def train(me):
         model, optimizer, loader = prepared(me)

@@ -31,6 +31,11 @@ MAX_COMPARED_ITEMS = 32  # at the end of a list
 MAX_ITEM = 2**64  # An infinite item would hide the changes of all others.
 MAX_COMPARED_CHARACTERS = 1000  # at the end of a string
 MAX_COMPARED_ELEMENTS = 1 << 16  # of an array, evenly spaced
+# Some devices cannot index tensors of the other types.
+COMPARED_TYPES = (
+    *(torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.bool),
+    *(torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8),
+)
 
 
 class ChangedNumbers:
@@ -162,7 +167,7 @@ def _is_array(value: Any) -> bool:
         return value.dtype.kind in "biuf"
     if type(value) is not Tensor or value.ndim == 0 or value.layout != torch.strided:
         return False
-    return not (value.is_meta or value.is_nested or value.is_quantized or value.is_complex())
+    return value.dtype in COMPARED_TYPES and not (value.is_meta or value.is_nested)
 
 
 def _as_float(value: Any) -> float:
@@ -170,9 +175,12 @@ def _as_float(value: Any) -> float:
     if not _is_array(value):
         return float(_detached(value))
     size = math.prod(value.shape)
+    if not size:
+        return 0.0
     indices = np.linspace(0, size - 1, min(size, MAX_COMPARED_ELEMENTS), dtype=np.int64)
-    if isinstance(value, Tensor):
-        chosen = value.detach().reshape(-1)[torch.from_numpy(indices)].cpu().double().numpy()
+    if isinstance(value, Tensor):  # Flattening could copy all of it.
+        places = tuple(map(torch.tensor, np.unravel_index(indices, value.shape)))
+        chosen = value.detach()[places].cpu().double().numpy()
     else:
         chosen = value.flat[indices].astype(np.float64)
     is_usual = np.abs(chosen) < float(MAX_ITEM)
