@@ -146,7 +146,7 @@ class Evaluation:
         return int(min(rules.max_episodes, max(least, rules.budget_steps / length)))
 
     def _final_size(self, num_confirming: int, length: float) -> int:
-        """Return the number of episodes that measure a policy after so many have confirmed it."""
+        """Return how many new episodes estimate the printed return once a target is confirmed."""
         if self.rules.is_check:
             least = int(min(MIN_EPISODES, self.rules.budget_steps / length))
         else:

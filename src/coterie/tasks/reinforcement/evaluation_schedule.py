@@ -70,7 +70,7 @@ class EvaluationSchedule:
 
     @property
     def best_length(self) -> float:
-        """The steps of the best recent training episode, which a good policy would resemble."""
+        """The length of the recent training episode with the highest return, in steps."""
         if not self.returns:
             return self.expected_length
         return self.lengths[self.returns.index(max(self.returns))]

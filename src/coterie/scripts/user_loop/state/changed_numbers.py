@@ -51,7 +51,10 @@ class ChangedNumbers:
         self._num_steps = 0
 
     def observe_step(self, variables: ScriptVariables) -> None:
-        """Note the numbers at one place in each step. Only the first step waits for a device."""
+        """Record the current values of the script's variables.
+
+        Call this at the same place in each step. Only the first call reads from a device.
+        """
         self._num_steps += 1
         if self._num_steps.bit_count() == 1:  # searching in every step would be slow
             self._search(variables)
@@ -162,7 +165,7 @@ def _is_plain_number(value: Any) -> bool:
 
 
 def _is_array(value: Any) -> bool:
-    """Return whether a value is a dense array of real numbers, and it is not a parameter."""
+    """Return whether a value is a real-valued NumPy array or dense tensor, not a parameter."""
     if type(value) is np.ndarray:
         return value.dtype.kind in "biuf"
     if type(value) is not Tensor or value.ndim == 0 or value.layout != torch.strided:
@@ -171,7 +174,7 @@ def _is_array(value: Any) -> bool:
 
 
 def _as_float(value: Any) -> float:
-    """Return a number, or a sum of an array's elements that also depends on their order."""
+    """Convert a number to a float, or compute a checksum of an array's sampled elements."""
     if not _is_array(value):
         return float(_detached(value))
     size = math.prod(value.shape)
