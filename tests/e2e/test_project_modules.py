@@ -1,4 +1,4 @@
-"""Commands work in a project whose modules have names from the standard library."""
+"""Commands work in a project whose modules have the names of standard or installed ones."""
 
 import re
 import shlex
@@ -78,6 +78,17 @@ def first_url(process):
 @pytest.mark.parametrize("fork", ["on", "off"])
 def test_agents_train_beside_such_modules(project, monkeypatch, fork):
     monkeypatch.setenv("COTERIE_FORK", fork)
+    succeed(project, "train", project.job())
+
+
+@pytest.mark.parametrize("fork", ["on", "off"])
+def test_the_project_hides_installed_packages(project, monkeypatch, fork):
+    """pytest installs `iniconfig`, and Coterie imports neither it nor `colorsys`."""
+    monkeypatch.setenv("COTERIE_FORK", fork)
+    for name in ("iniconfig", "colorsys"):
+        (project.folder / f"{name}.py").write_text("IS_OWN = True\n")
+    with (project.folder / "shop.py").open("a") as file:
+        file.write("\nfrom iniconfig import IS_OWN\nfrom colorsys import IS_OWN\n")
     succeed(project, "train", project.job())
 
 

@@ -49,6 +49,16 @@ def test_a_neighbour_may_be_imported_later(write: Write, tmp_path: Path) -> None
     assert instantiate(CallableRef(call=f"{name}:late"), tmp_path) == 7
 
 
+def test_the_folder_wins_although_it_follows_the_installed_packages(write, tmp_path):
+    """The working folder of an agent stands there, as does a project that pip has linked."""
+    neighbour = write("VALUE = 'own'")
+    name = write(f"from {neighbour} import VALUE\ndef value(): return VALUE")
+    (installed := tmp_path / "site-packages").mkdir()
+    (installed / f"{neighbour}.py").write_text("VALUE = 'installed'")
+    sys.path += [str(installed), str(tmp_path.resolve())]
+    assert instantiate(CallableRef(call=f"{name}:value"), tmp_path) == "own"
+
+
 def test_passes_positional_and_named_arguments(write: Write, tmp_path: Path) -> None:
     name = write("def pair(a, b): return a, b")
     assert instantiate(CallableRef(call=f"{name}:pair", kwargs={"b": 2}), tmp_path, 1) == (1, 2)

@@ -23,6 +23,7 @@ from coterie.errors import JobError, quoted
 from coterie.llm.post_training.built_in_rewards import built_in, is_built_in
 from coterie.llm.post_training.caller_functions import offered
 from coterie.llm.post_training.user_calls import CallRunner, Outcome
+from coterie.machine.dependencies.user_modules import path_before_libraries
 from coterie.machine.processes.signals import Overdue
 from coterie.tracebacks import describe_error
 
@@ -177,10 +178,9 @@ class UserCode:
 
 def _add_to_path(folder: str) -> None:
     """Let a folder's modules hide installed packages, but not the standard library."""
-    places = (n for n, each in enumerate(sys.path) if each.endswith("-packages"))
-    place = next(places, len(sys.path))
-    if folder not in sys.path[:place]:
-        sys.path.insert(place, folder)
+    earlier = path_before_libraries()
+    if folder not in earlier:
+        sys.path.insert(len(earlier), folder)
 
 
 def _as_function(tool: Any) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
+from itertools import takewhile
 from pathlib import Path
 
 _LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
@@ -21,3 +22,8 @@ def is_user_module(module_name: str | None) -> bool:
         return False
     path = getattr(sys.modules.get(package), "__file__", None) or ""
     return _LIBRARY_FOLDERS.isdisjoint(Path(path).parts)
+
+
+def path_before_libraries() -> list[str]:
+    """Return the folders of the import path that precede the installed packages."""
+    return list(takewhile(lambda folder: Path(folder).name not in _LIBRARY_FOLDERS, sys.path))

@@ -23,6 +23,7 @@ from coterie.config.named_code import (
 from coterie.config.validation import is_quoted_number
 from coterie.errors import CoterieError, JobError, UserCodeError, quoted
 from coterie.machine.dependencies.own_modules import importing_own_modules
+from coterie.machine.dependencies.user_modules import path_before_libraries
 
 _REMEDIES = (
     (
@@ -142,7 +143,7 @@ def import_module(name: str, root: str | Path) -> ModuleType:
     3.141592653589793
     """
     root = str(Path(root).resolve())
-    if root not in sys.path:
+    if root not in path_before_libraries():
         sys.path.insert(0, root)
         importlib.invalidate_caches()
     try:
