@@ -146,7 +146,7 @@ class Evaluation:
         return int(min(rules.max_episodes, max(least, rules.budget_steps / length)))
 
     def _final_size(self, num_confirming: int, length: float) -> int:
-        """Return how many new episodes estimate the printed return once a target is confirmed."""
+        """Return the number of episodes in the final evaluation of a policy that met its target."""
         if self.rules.is_check:
             least = int(min(MIN_EPISODES, self.rules.budget_steps / length))
         else:
