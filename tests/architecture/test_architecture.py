@@ -292,6 +292,16 @@ def test_no_test_module_is_imported() -> None:
     assert {path: imported for path, imported in found.items() if imported} == {}
 
 
+@pytest.mark.parametrize("folder", ["containers", "grpc_clients", "simulators", "systems", "unity"])
+def test_suites_that_ci_does_not_collect_import_existing_names(folder):
+    files = (ROOT / "tests" / folder).rglob("*.py")
+    for node in (node for path in files for node in nodes(tree(path))):
+        if isinstance(node, ast.ImportFrom) and node.module.partition(".")[0] == "coterie":
+            names = [alias.name for alias in node.names]
+            module = __import__(node.module, fromlist=names)
+            assert [name for name in names if not hasattr(module, name)] == []
+
+
 def test_only_the_loader_opens_pretrained_models() -> None:
     loaders = {"from_pretrained", "load_adapter", "snapshot_download", "hf_hub_download"}
 

@@ -15,7 +15,8 @@ import coterie
 from coterie.launch.evaluate import TrainedAgent
 from coterie.machine.dependencies.onnx_runtime import import_onnxruntime
 from coterie.serving.loading.open import open_model
-from coterie.tasks.reinforcement.base import _seed_of
+from coterie.tasks.kept_environments import close_environments
+from coterie.training.policy_evaluator import repeat_evaluation
 from tests.support.commands import coterie as command
 from tests.support.http_server import serving
 
@@ -85,9 +86,12 @@ def test_the_delivered_policy_is_the_one_that_was_scored(tmp_path, monkeypatch, 
     folder = tmp_path / "runs" / name
     assert "was restarted" not in (folder / "events.jsonl").read_text("utf-8")
     agent = TrainedAgent.of(folder)
-    result = command(f"evaluate {name} --episodes 2 --seed {_seed_of(agent.model)} --json")
+    evaluated = json.loads(command(f"evaluate {name} --episodes 2 --json").stdout)
+    assert evaluated["length"] > 0
+    repeated = repeat_evaluation(agent.task, agent.model, printed)
+    close_environments(agent.task)
     for metric in ("return", "length"):
-        assert json.loads(result.stdout)[metric] == pytest.approx(printed[metric])
+        assert repeated[metric] == pytest.approx(printed[metric])
 
     command(f"export {name} --to onnx --out policy.onnx")
     exported = import_onnxruntime().InferenceSession("policy.onnx")
