@@ -1,15 +1,22 @@
-"""A script or a job's code never gets a standard module in place of its own."""
+"""A script or a job's code never gets a library's module in place of its own."""
 
 import builtins
 import secrets  # noqa: F401
 import statistics
 import sys
 
+import psutil
 import pytest
 
 from coterie.errors import JobError
 from coterie.scripts.user_loop.main_module import as_main, run_main
 from coterie.tasks.building.references import import_module
+
+
+@pytest.fixture(autouse=True)
+def with_restored_imports(monkeypatch):
+    monkeypatch.setattr(builtins, "__import__", builtins.__import__)
+    monkeypatch.setattr(sys, "path", list(sys.path))
 
 
 def run(folder, source):
@@ -43,6 +50,12 @@ def test_a_script_gets_its_own_module_and_libraries_the_standard_one(tmp_path, s
         sys.modules.pop("metrics_of_script", None)
 
 
+def test_a_script_gets_its_own_module_in_place_of_a_loaded_package(tmp_path):
+    (tmp_path / "psutil.py").write_text("def cpu_count(): return -7")
+    run(tmp_path, "import psutil; assert psutil.cpu_count() == -7")
+    assert sys.modules["psutil"] is psutil
+
+
 def test_a_script_stops_if_its_package_is_hidden(tmp_path):
     (tmp_path / "statistics").mkdir()
     (tmp_path / "statistics" / "__init__.py").touch()
@@ -56,3 +69,14 @@ def test_the_code_of_a_job_file_gets_its_own_module(tmp_path, monkeypatch):
     (tmp_path / "model_with_a_mean.py").write_text("from statistics import mean")
     assert import_module("model_with_a_mean", tmp_path).mean is max
     assert sys.modules["statistics"] is statistics
+
+
+@pytest.mark.parametrize("name", ["statistics", "psutil"])
+def test_the_modules_of_a_job_and_their_functions_share_one_own_module(tmp_path, name):
+    (tmp_path / f"{name}.py").write_text("IS_OWN = True")
+    (tmp_path / f"early_{name}.py").write_text(f"import {name} as own")
+    (tmp_path / f"late_{name}.py").write_text(f"def get():\n import {name}\n return {name}")
+    own = import_module(f"early_{name}", tmp_path).own
+    assert own.IS_OWN
+    assert import_module(f"late_{name}", tmp_path).get() is own
+    assert not hasattr(__import__(name), "IS_OWN")

@@ -1,6 +1,7 @@
-"""Gives the user's code its own `secrets.py`, as plain Python does, and libraries the standard one.
+"""Gives the user's code its own `secrets.py`, as plain Python does, and libraries the usual one.
 
-Coterie has imported many standard modules before that code runs, and they would otherwise win.
+Coterie has imported many standard and installed modules before that code runs, and they would
+otherwise win.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import builtins
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import module_from_spec
 from pathlib import Path
@@ -19,14 +20,32 @@ from coterie.errors import JobError
 from coterie.machine.dependencies.patching import patched
 from coterie.machine.dependencies.user_modules import is_user_module
 
+_PREFERRED: dict[Path, ExitStack] = {}
+
+
+def prefer_own_modules(folder: Path) -> None:
+    """From now on, let the `import` statements of a folder's code find its modules first.
+
+    The effect lasts, because a function of a job may import a module at any time.
+    """
+    if folder not in _PREFERRED and _hidden_modules(folder):
+        _PREFERRED[folder] = ExitStack()
+        _PREFERRED[folder].enter_context(importing_own_modules(folder, includes_main=False))
+
 
 @contextmanager
-def importing_own_modules(folder: Path) -> Iterator[None]:
+def importing_own_modules(folder: Path, includes_main: bool = True) -> Iterator[None]:
     """Within the block, the user's `import` statements find the modules of a folder first."""
     if not (hidden := _hidden_modules(folder)):
         yield
         return
     modules: dict[str, ModuleType] = {}  # These must not replace the entries of `sys.modules`.
+
+    def is_users(module_globals: Mapping[str, Any]) -> bool:
+        if module_globals.get("__name__") == "__main__":
+            return includes_main
+        is_from_own = any(module_globals is vars(each) for each in modules.values())
+        return is_from_own or _is_in_folder(module_globals, folder)
 
     def import_own(
         plain_import: Any,
@@ -37,13 +56,12 @@ def importing_own_modules(folder: Path) -> Iterator[None]:
         level: int = 0,
     ) -> Any:
         spec = None if level else hidden.get(name.partition(".")[0])
-        is_from_own = any(globals is vars(each) for each in modules.values())
-        if spec is None or not (is_from_own or _is_users(globals or {}, folder)):
+        if spec is None or not is_users(globals or {}):
             return plain_import(name, globals, locals, fromlist, level)
         if "." in name or spec.submodule_search_locations is not None or spec.loader is None:
             raise JobError(
-                f"{spec.origin} has the name of a standard module that Coterie has already "
-                f"imported, so your code cannot import `{name}`. Rename it."
+                f"{spec.origin} has the name of a standard or installed module that Coterie "
+                f"has already imported, so your code cannot import `{name}`. Rename it."
             )
         if name not in modules:
             modules[name] = module_from_spec(spec)
@@ -59,18 +77,22 @@ def importing_own_modules(folder: Path) -> Iterator[None]:
 
 
 def _hidden_modules(folder: Path) -> dict[str, ModuleSpec]:
-    """Return the modules in a folder in place of which this process has loaded standard ones."""
+    """Return the modules in a folder in place of which this process has loaded a library's."""
     hidden = {}
-    for name in sys.stdlib_module_names.intersection(sys.modules):
-        loaded = getattr(sys.modules[name], "__spec__", None)
-        if loaded and loaded.has_location:  # Otherwise, it also wins under plain Python.
-            own = PathFinder.find_spec(name, [str(folder)])
-            if own and own.origin and own.origin != loaded.origin:
-                hidden[name] = own
+    for name, module in sys.modules.copy().items():
+        if "." in name or name in ("coterie", "__main__"):
+            continue
+        own = PathFinder.find_spec(name, [str(folder)])
+        if own is None or own.origin is None or is_user_module(name):
+            continue
+        loaded = getattr(module, "__spec__", None)
+        if loaded is None or not loaded.has_location:  # It also wins under plain Python.
+            continue
+        if Path(own.origin).resolve() != Path(loaded.origin).resolve():
+            hidden[name] = own
     return hidden
 
 
-def _is_users(module_globals: Mapping[str, Any], folder: Path) -> bool:
-    name = module_globals.get("__name__")
-    is_in_folder = Path(module_globals.get("__file__") or "").is_relative_to(folder)
-    return name == "__main__" or (is_in_folder and is_user_module(name))
+def _is_in_folder(module_globals: Mapping[str, Any], folder: Path) -> bool:
+    is_inside = Path(module_globals.get("__file__") or "").is_relative_to(folder)
+    return is_inside and is_user_module(module_globals.get("__name__"))
