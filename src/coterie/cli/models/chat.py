@@ -20,6 +20,7 @@ from coterie.cli.option_groups import MAX_NEW_TOKENS_FLAGS, SYSTEM_PROMPT_FLAGS,
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.errors import JobError
 from coterie.launch.inference.chat import MAX_TOKENS, ChatSettings, open_conversation
+from coterie.machine.console.standard_streams import check_encodable
 from coterie.machine.dependencies.torch_import import rare_collections
 from coterie.monitor.error_lines import print_error
 from coterie.runs.log.event_log import WARNING_PREFIX
@@ -245,6 +246,8 @@ class _Transcript:
 
     def _show(self, text: str, file: TextIO) -> None:
         if self.is_shown:
+            if file is sys.stdout:
+                check_encodable(text)
             print(_for_terminal(text), end="", file=file, flush=True)
 
 

@@ -23,6 +23,7 @@ from coterie.cli.output import (
 from coterie.errors import JobError
 from coterie.launch.display.output import warn_if_newer_run
 from coterie.launch.protect_inputs import check_outputs, recording_reads
+from coterie.machine.console.standard_streams import check_encodable
 from coterie.machine.dependencies.torch_import import import_torch, keep_freed_memory
 from coterie.machine.host.keep_awake import keep_awake
 from coterie.machine.processes.signals import interrupted_by_sigterm
@@ -94,6 +95,7 @@ def _print(
         found = as_json_values([*rows])
         write_output({"model": model.name, "version": model.version, "answers": found}, ())
     while block := [*islice(lines or (), 1000)]:
+        check_encodable("".join(block))
         write_output(None, block)
 
 

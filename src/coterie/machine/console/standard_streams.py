@@ -6,6 +6,7 @@ import io
 import os
 import sys
 
+from coterie.errors import JobError
 from coterie.machine import windows
 
 READ_BYTES = 1 << 20
@@ -23,6 +24,18 @@ def set_up_text_streams() -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding=encoding, errors="replace", line_buffering=True)
+
+
+def check_encodable(result: str) -> None:
+    """Raise JobError if a pipe or a file would receive question marks in place of this text."""
+    try:
+        result.encode(sys.stdout.encoding or "utf-8", "surrogateescape")
+    except UnicodeEncodeError as error:
+        if not sys.stdout.isatty():
+            raise JobError(
+                f"Standard output uses {sys.stdout.encoding}, which lacks the result's character "
+                f"U+{ord(result[error.start]):04X}. Set PYTHONIOENCODING=utf-8."
+            ) from None
 
 
 def take_input() -> int:
