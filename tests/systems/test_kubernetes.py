@@ -235,8 +235,8 @@ def test_the_printed_commands_give_the_local_result(kubectl, project, kind):
 def test_a_training_outlives_a_node(kubectl, tmp_path, kind):
     project = workloads.write_project(tmp_path / "project", ddp_epochs=20)
     training = workloads.TRAININGS[kind]
-    if kind == "job":
-        training = replace(training, options=(*training.options, "--set=until={epochs: 20}"))
+    if kind == "job":  # An epoch takes under 0.1 s, and the run must last until the node is cut.
+        training = replace(training, options=(*training.options, "--set=until={minutes: 1}"))
     _, fetch = kubectl.prepare(project, training.source, "--memory=1Gi", *training.options)
     kubectl.follow("kubectl apply -k .")
     volume = kubectl.volume(training.name)
