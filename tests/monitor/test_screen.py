@@ -198,7 +198,8 @@ def test_a_plan_is_compared_with_all_reduce(shares: dict[str, int], subject: str
 )
 def test_the_screen_says_why_an_agent_is_not_used(reason: str) -> None:
     event = decision({"desk": 80, "laptop": 20}, reasons=["They are fast.", reason])
-    assert f"not used  {reason}" in text_of(state_of(RUN, agent("pi", "ready"), event))
+    words = text_of(state_of(RUN, agent("pi", "ready"), event)).split()
+    assert f"not used {reason}" in " ".join(words)  # The padding depends on the version of rich.
     assert printed(event)[-1].endswith(f"not used    {reason}")
 
 
