@@ -28,6 +28,12 @@ def rotated():
     return as_file(GREY.transpose(Image.Transpose.ROTATE_90), exif=exif)
 
 
+def with_palette():
+    image = Image.fromarray(np.arange(6, dtype=np.uint8).reshape(LEVELS.shape))
+    image.putpalette(LEVELS.repeat(3).tobytes())
+    return as_file(image)
+
+
 def channels_first(image):
     return torch.from_numpy(np.atleast_3d(np.array(image, np.float32))).permute(2, 0, 1)
 
@@ -36,7 +42,7 @@ FILES = {
     "grey": as_file(GREY),
     "alpha": as_file(GREY.convert("RGBA")),
     "grey with alpha": as_file(GREY.convert("LA")),
-    "palette": as_file(GREY.convert("RGB").quantize(6)),
+    "palette": with_palette(),
     "CMYK": as_file(GREY.convert("CMYK"), "TIFF"),
     "rotated": rotated(),
 }
