@@ -70,7 +70,7 @@ def test_who_waits_too_long_is_refused_once_and_health_checks_never_wait(monkeyp
         first, *others = parked_clients(port, 4)
         model.may_end.clear()
         model.has_begun.clear()
-        head = f"POST {PREDICT} HTTP/1.1\r\nContent-Length: {len(BODY)}\r\n\r\n"
+        head = f"POST {PREDICT} HTTP/1.1\r\nHost: a\r\nContent-Length: {len(BODY)}\r\n\r\n"
         monkeypatch.setattr(connections, "FIRST_REQUEST_S", 60)
         first.sock.sendall(head.encode() + BODY)
         assert model.has_begun.wait(60)

@@ -76,7 +76,9 @@ def test_a_client_that_falls_silent_is_sent_away_and_others_stay(monkeypatch):
     monkeypatch.setattr(server_module, "MAX_SILENCE_S", 0.05)
     with serving(SumModel()) as (port, _):
         with socket.create_connection(("127.0.0.1", port)) as silent:
-            silent.sendall(b"POST /v1/models/sums:predict HTTP/1.1\r\nContent-Length: 9\r\n\r\n{")
+            silent.sendall(
+                b"POST /v1/models/sums:predict HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n{"
+            )
             assert silent.recv(1) == b""
         assert status(port, "/v2/health/live") == 200
 
@@ -97,7 +99,10 @@ def test_clients_that_have_just_connected_are_answered_although_the_server_ends(
 def test_requests_sent_without_waiting_are_answered_in_order_and_the_last_may_close():
     def request(value, more=b""):
         body = b'{"instances": [[%d, 0, 0]]}' % value
-        head = b"POST %b HTTP/1.1\r\nContent-Length: %d\r\n" % (PREDICT.encode(), len(body))
+        head = b"POST %b HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n" % (
+            PREDICT.encode(),
+            len(body),
+        )
         return head + more + b"\r\n" + body
 
     def answer(file):
