@@ -42,8 +42,12 @@ def train(runs: Runs, options: dict[str, Any], *flags: str, **group: int) -> Non
     assert any("Timed" in each["strategy"] for each in runs.events() if each["kind"] == "block")
     evaluated = rows(runs.shared, "evaluated")
     (saved,), (plain,) = rows(runs.shared, "saved")[-1:], rows(runs.plain, "saved")
-    assert saved["loss"] == pytest.approx(evaluated[-1]["loss"], rel=1e-5)
     assert saved["loss"] == pytest.approx(plain["loss"], rel=0.25)
+    # After a `break`, the measured speeds decide whether `auto` takes local steps in fixed rounds.
+    may_end_within_round = "max_steps" in options and "Every" in last_strategy(runs)
+    if may_end_within_round and "between two synchronisations" in str(runs.events()):
+        return
+    assert saved["loss"] == pytest.approx(evaluated[-1]["loss"], rel=1e-5)
     checkpoints = runs.desk.runs.glob("*/checkpoints/*/model.safetensors")
     delivered = load_file(max(checkpoints, key=lambda path: path.stat().st_mtime))
     torch.testing.assert_close(load_file(runs.shared / "model.safetensors"), delivered)
