@@ -125,7 +125,11 @@ def test_a_loop_evaluates_saves_and_breaks_within_an_epoch(runs: Runs, own_loss:
     options = {"loop": "accelerate", "evaluates": [50, 57], "max_steps": 67, "own_loss": own_loss}
     train(runs, options, WHOLE)
     assert_common_evaluations(runs)
-    assert_plain_samples(runs)
+    shared, plain = (counts(rows(each, "trained")) for each in (runs.shared, runs.plain))
+    blocks = [each for each in runs.events() if each["kind"] == "block"]
+    batches = {size for each in blocks for size in each["shares"].values()}
+    # An agent that seems slower gets a smaller batch, which can reach beyond the `break`.
+    assert (shared - plain).total() + (plain - shared).total() <= (0 if batches == {8} else 8)
     assert "The script left" not in str(runs.events())
 
 
