@@ -93,7 +93,9 @@ def test_the_others_train_the_samples_of_a_killed_main_process(runs: Runs, optio
     assert (runs.desk.folder / "killed 34").exists()
     assert_common_evaluations(runs)
     trained = rows(runs.shared, "trained")
-    survivors = {row["pid"] for row in trained if row["step"] > 41}
+    evaluated = rows(runs.shared, "evaluated")
+    survivors = {row["pid"] for row in evaluated if row["step"] == evaluated[-1]["step"]}
+    assert len(survivors) == 2
     assert counts(trained) >= Counter(2 * [*range(NUM_TRAIN)])
     assert max(counts([row for row in trained if row["pid"] in survivors]).values()) == 2
 
