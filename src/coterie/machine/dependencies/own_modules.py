@@ -1,4 +1,4 @@
-"""Gives the user's code its own `secrets.py`, as plain Python does, and libraries the usual one.
+"""Lets the user's code import its own modules, even if they have the names of loaded libraries.
 
 Coterie has imported many standard and installed modules before that code runs, and they would
 otherwise win.
@@ -77,7 +77,7 @@ def importing_own_modules(folder: Path, includes_main: bool = True) -> Iterator[
 
 
 def _hidden_modules(folder: Path) -> dict[str, ModuleSpec]:
-    """Return the modules in a folder in place of which this process has loaded a library's."""
+    """Return the modules in a folder that have the same name as a library that is loaded."""
     hidden = {}
     for name, module in sys.modules.copy().items():
         if "." in name or name in ("coterie", "__main__"):
