@@ -448,6 +448,25 @@ def test_arrays_are_summed_where_the_kernel_hides_its_pages(started, monkeypatch
     assert train(CASES["large tensor"](None)) == found
 
 
+@pytest.mark.parametrize("in_worker", [True, False])
+def test_a_page_that_the_kernel_is_moving_is_not_a_change(in_worker, started, monkeypatch):
+    """Each look at the page tables finds another page in transit, as during a long compaction."""
+    if not written_pages._has_page_map():
+        pytest.skip("needs Linux")
+    read_page_map = written_pages._written_P
+    looks = itertools.count()
+
+    def written_P(runs):
+        found_P = read_page_map(runs)
+        if (os.getpid() != TEST_PID) == in_worker:
+            found_P[len(found_P) // 2 + next(looks) % 9] = True
+        return found_P
+
+    monkeypatch.setattr(written_pages, "_written_P", written_P)
+    train(Case(Samples(lambda self, i: self.values[i], values=np.ones(LARGE))), EPOCH)
+    assert (started[0].refusal, started[0].num_delivered >= len(EPOCH) - 2) == ("", True)
+
+
 def test_a_sum_keeps_the_rounding_of_several_threads(started, monkeypatch):
     values = torch.randn(1 << 20, generator=torch.Generator().manual_seed(0))
     case = Case(Samples(lambda self, i: (values[i:].sum(), torch.get_num_threads())))

@@ -11,6 +11,7 @@ import ctypes
 import functools
 import mmap
 import os
+import time
 import weakref
 import zlib
 from collections.abc import Iterable
@@ -25,6 +26,7 @@ Range = tuple[int, int]  # the first address, and the one after the last
 PAGE_BYTES = mmap.PAGESIZE
 MIN_PAGED_BYTES = 64 << 10  # Smaller buffers share most of their pages with other objects.
 MAX_GAP_PAGES = 256  # Asking for this many more pages is cheaper than asking again.
+MOVE_WAITS_S = (0.005, 0.05)
 _PRESENT, _SWAPPED, _FILE, _EXCLUSIVE = (np.uint64(1 << bit) for bit in (63, 62, 61, 56))
 
 _started: weakref.WeakSet[MemoryWatch] = weakref.WeakSet()
@@ -90,10 +92,23 @@ class MemoryWatch:
 
     def note_writes(self) -> None:
         """Remember which ranges have pages that were written."""
-        if self._runs:
-            counts_P = np.concatenate([[0], np.cumsum(_written_P(self._runs))])
-            first_R, last_R = counts_P[self._places_R2].T
-            self._was_written_R |= last_R > first_R
+        if not self._runs:
+            return
+        written_P = _written_P(self._runs)
+        # A page also looks written while the kernel moves it in order to compact memory.
+        for wait_s in MOVE_WAITS_S:
+            is_new_R = self._ranges_with_R(written_P) & ~self._was_written_R
+            if not is_new_R[: len(self._paged)].any():
+                break
+            time.sleep(wait_s)
+            written_P &= _written_P(self._runs)
+        self._was_written_R |= self._ranges_with_R(written_P)
+
+    def _ranges_with_R(self, chosen_P: NDArray[np.bool_]) -> NDArray[np.bool_]:
+        counts_P = np.concatenate([[0], np.cumsum(chosen_P)])
+        first_R, last_R = counts_P[self._places_R2].T
+        found_R: NDArray[np.bool_] = last_R > first_R
+        return found_R
 
 
 def shared_mappings() -> list[Range]:
