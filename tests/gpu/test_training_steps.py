@@ -174,7 +174,7 @@ optimizer = torch.optim.AdamW(model.parameters())
 loader = torch.utils.data.DataLoader(deep.data(), 8, pin_memory=True)
 me = coterie.join()
 model, optimizer, loader = me.prepare(model, optimizer, loader)
-for epoch in me.epochs(1):
+for epoch in me.epochs(2):  # Only one agent works in the first steps of an exact run.
     for inputs, labels in loader:
         torch.nn.functional.cross_entropy(model(inputs), labels).backward()
         optimizer.step()
