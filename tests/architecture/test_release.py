@@ -71,6 +71,11 @@ class Project:
         for words in ["init"], ["add", "."], ["commit", "-m", "change"]:
             subprocess.run([*command, *words], cwd=self.folder, check=True, capture_output=True)
 
+    def change_machines(self):
+        shutil.rmtree(self.folder / "history.snapshots")
+        for path in self.folder.glob("history.sqlite*"):
+            path.unlink()
+
     def parts(self, words, **variables):
         """Return the error of `.ci/parts`, and what it has run."""
         self.write("ran", "")
@@ -249,6 +254,53 @@ def test_a_part_repeats_only_the_cases_that_failed_or_changed(project, options):
     assert project.parts("run cases", OPTIONS=options) == ("", ["test_a"])
     project.write("tests/costs.tsv", "tests/test_a.py::test\t1\t9\n")
     assert project.parts("run cases", OPTIONS=options) == ("", [])
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("options", ["", "-p xdist.plugin -n 2"])
+def test_another_machine_repeats_only_what_changed_since_a_recorded_pass(project, options):
+    project.write("tests/test_b.py", TEST.format(""))
+    project.write("tests/test_c.py", TEST.format(""))
+    project.write("tests/test_d.py", TEST.format(NO_GPU))
+    project.commit()
+    project.parts("run cases", OPTIONS=f"{options} --ignore tests/test_c.py")
+    project.write("tests/test_b.py", TEST.format("pass"))
+    project.commit()
+    project.change_machines()
+    assert project.parts("run cases", OPTIONS=options) == ("", ["test_b", "test_c", "test_d"])
+    project.write("tests/test_c.py", TEST.format("pass"))
+    project.change_machines()
+    assert project.parts("run cases", OPTIONS=options) == ("", ["test_c", "test_d"])
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("reason", ["uncommitted", "unknown commit", "costs", "shared code"])
+def test_another_machine_repeats_a_part_whose_pass_it_cannot_use(project, reason):
+    if reason == "uncommitted":
+        project.write("tests/test_a.py", TEST.format("pass"))
+    project.parts("run cases")
+    if reason == "unknown commit":
+        shutil.rmtree(project.folder / ".git")
+        project.commit()
+    elif reason == "costs":
+        project.write("tests/costs.tsv", "tests/test_a.py::test\t1\t9\n")
+    elif reason == "shared code":
+        project.write("tests/support/a.py", "size = 1\n")
+    project.write("tests/test_b.py", TEST.format(""))
+    project.change_machines()
+    assert project.parts("run cases") == ("", ["test_a", "test_b"])
+
+
+@pytest.mark.processes
+def test_a_recorded_pass_does_not_hide_a_later_failure(project):
+    project.write("tests/test_b.py", TEST.format("assert 'FAILS' not in os.environ"))
+    project.commit()
+    project.parts("run cases")
+    project.write("tests/support/a.py", "size = 1\n")
+    assert project.parts("run cases", FAILS="1")[0]
+    (project.folder / "tests/support/a.py").unlink()
+    project.write("tests/test_a.py", TEST.format("pass"))
+    assert project.parts("run cases") == ("", ["test_a", "test_b"])
 
 
 @pytest.mark.processes

@@ -1,7 +1,8 @@
 """A pytest plugin that remembers when each case last passed on this machine, and on which code.
 
 The history lies in the user's cache, so that a fresh clone has it too. If `.ci/parts` sets
-TESTED_CODE to the name of a snapshot, cases whose pass still holds for it are not repeated.
+TESTED_CODE to the name of a snapshot, cases whose pass still holds for it are not repeated. The
+recorded pass of the whole TESTED_PART counts as a pass of each case that it included.
 """
 
 import functools
@@ -61,6 +62,8 @@ class History:
         self._revision = git("rev-parse", "HEAD")
         # Neither a test's own pytest nor its `make` may skip anything.
         self._code = os.environ.pop("TESTED_CODE", "")
+        self._part = os.environ.pop("TESTED_PART", "")
+        self._modules_file = os.environ.pop("MODULES_FILE", os.devnull)
         package = getattr(sys.modules.get("coterie"), "__file__", __file__)
         if self._code and not Path(package).resolve().is_relative_to(config.rootpath.resolve()):
             raise pytest.UsageError(
@@ -71,13 +74,24 @@ class History:
         self._has_passes = False
         # All workers must choose the same cases, even if another run writes meanwhile.
         if self._is_worker:
-            self._code, self._rows = config.workerinput["history"]
+            self._code, self._rows, self._part_pass = config.workerinput["history"]
+            self._modules_file = config.workerinput["modules_file"]
         else:
             query = "SELECT name, revision, passed_s, code FROM passes WHERE environment = ?"
             self._rows = self._database.execute(query, [ENVIRONMENT]).fetchall()
+            self._part_pass = self._usable_part_pass()
 
     def passes(self):
         return {name: Pass(revision, passed_s) for name, revision, passed_s, _ in self._rows}
+
+    def _usable_part_pass(self):
+        """Return the part's last pass, unless it chose its cases by other costs or records."""
+        record = snapshots.read_passes().get(self._part, {})
+        if record.get("modules") and (earlier := snapshots.load(record["code"])):
+            tested = snapshots.load(self._code)
+            if all(earlier.get(name) == tested.get(name) for name in snapshots.RECORDS):
+                return record
+        return {"code": None, "modules": [], "skipped": []}
 
     def _still_passed(self, items, uses_records):
         """Return the cases whose last pass holds for the tested code."""
@@ -85,22 +99,30 @@ class History:
         recorded_sources = set().union(*reach.values())
         tested = snapshots.load(self._code)
         changes = {}
-        for code in {code for *_, code in self._rows if code}:
+        codes = {name: code for name, _, _, code in self._rows}
+        part_pass = self._part_pass
+        for code in {*codes.values(), part_pass["code"]} - {None}:
             if earlier := snapshots.load(code):
                 changes[code] = snapshots.compare(earlier, tested, recorded_sources)
-        codes = {name: code for name, _, _, code in self._rows}
         passed = set()
         for item in items:
             case = Case(item.nodeid)
-            change = changes.get(codes.get(case.name))
+            own_code = codes.get(case.name)
+            found = [changes.get(own_code)]
+            was_in_part = (
+                case.file in part_pass["modules"] and case.name not in part_pass["skipped"]
+            )
+            if was_in_part and own_code != "failed":
+                found.append(changes[part_pass["code"]])
             reached = reach.get(case.function) if uses_records else None
-            if change and not change.voids(case.file, reached):
+            if any(change and not change.voids(case.file, reached) for change in found):
                 passed.add(item)
         return passed
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_configure_node(self, node):
-        node.workerinput["history"] = self._code, self._rows
+        node.workerinput["history"] = self._code, self._rows, self._part_pass
+        node.workerinput["modules_file"] = self._modules_file
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node):
@@ -110,6 +132,9 @@ class History:
     def pytest_collection_modifyitems(self, config, items):
         if not self._code:
             return
+        modules = {Case(item.nodeid).file for item in items}
+        with open(self._modules_file, "ab", buffering=0) as file:  # Workers append side by side.
+            file.write("".join(f"{module}\n" for module in modules).encode())
         # CI's tiers always repeat, and records do not describe other systems or versions.
         passed = self._still_passed(items, uses_records=config.option.tier == ["long"])
         config.hook.pytest_deselected(items=[*passed])

@@ -18,6 +18,7 @@ HISTORY_FILE = Path(
     os.environ.get("TEST_HISTORY") or Path.home() / ".cache/coterie-tests/history.sqlite"
 )
 SNAPSHOTS_FOLDER = HISTORY_FILE.with_suffix(".snapshots")
+PASSES_FILE = Path(__file__).resolve().parents[2] / ".ci" / "passed.json"
 VERSION = re.compile(rb'^version = "(.*)"', re.MULTILINE)
 # `make release` repeats the checks that read these files.
 NOT_CODE = ("docs/*", "benchmarks/results/*", ".ci/passed.json", ".github/*", "*README*.md")
@@ -93,6 +94,11 @@ def load(name):
     """Return a saved snapshot, or None if this machine does not have it."""
     path = SNAPSHOTS_FOLDER / name
     return json.loads(path.read_text("utf-8")) if path.is_file() else None
+
+
+def read_passes():
+    """Return the record of each part's last pass, on whichever machine that was."""
+    return json.loads(PASSES_FILE.read_text("utf-8")) if PASSES_FILE.exists() else {}
 
 
 def _list_files(*options):
