@@ -36,7 +36,7 @@ from coterie.transport.pairing.exchange import (
     request_grant,
 )
 from coterie.transport.pairing.inviter import Inviter
-from coterie.transport.pairing.redeem import redeem
+from coterie.transport.pairing.redeem import MAX_MISSES, redeem
 from coterie.transport.pairing.store import PairingStore
 from coterie.transport.pairing.tls import OwnKey, PinnedKeys
 from coterie.transport.pairing.words import WORDS
@@ -78,6 +78,7 @@ class Run:
 @pytest.fixture
 def start_run(tmp_path, monkeypatch):
     monkeypatch.setattr(server, "POLL_S", 0.02)
+    monkeypatch.setattr("coterie.transport.pairing.redeem.RETRY_S", 0.01)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "laptop"))
     with ExitStack() as stack:
         yield lambda owner="owner", **more: Run(stack, PairingStore(tmp_path / owner), **more)
@@ -130,6 +131,42 @@ def test_a_waiting_machine_learns_that_the_run_has_ended(tmp_path, monkeypatch):
         run = Run(stack, PairingStore(tmp_path), key=None, is_starting=True)
         with pytest.raises(Refused, match="ended before it was ready"):
             redeem(run.code, [run.endpoint], REQUEST, lambda _: stack.close())
+
+
+@pytest.mark.parametrize("is_refused", [True, False])
+def test_a_first_connection_may_meet_the_takeover_of_the_port(start_run, monkeypatch, is_refused):
+    run = start_run()
+    connect = socket.create_connection
+    attempts = []
+
+    def connect_during_takeover(*args):
+        attempts.append(args)
+        if len(attempts) > 3:
+            return connect(*args)
+        if is_refused:
+            raise ConnectionRefusedError
+        with socket.create_server(("127.0.0.1", 0)) as closing_listener:
+            connection = connect(closing_listener.getsockname())
+            closing_listener.accept()[0].close()
+        return connection
+
+    monkeypatch.setattr(socket, "create_connection", connect_during_takeover)
+    assert run.outcome(run.code) == run.inviter.key.text()
+
+
+@pytest.mark.parametrize(
+    ("error", "num_attempts"), [(ConnectionRefusedError, MAX_MISSES), (TimeoutError, 1)]
+)
+def test_a_silent_address_is_not_tried_again(start_run, monkeypatch, error, num_attempts):
+    run = start_run()
+    attempts = []
+
+    def fail(*args):
+        attempts.append(args)
+        raise error
+
+    monkeypatch.setattr(socket, "create_connection", fail)
+    assert (run.outcome(run.code), len(attempts)) == ("unreachable", num_attempts)
 
 
 def test_wrong_used_and_expired_codes_are_told_apart(start_run):
@@ -221,7 +258,8 @@ def test_a_key_from_a_run_without_the_password_is_not_accepted():
             redeem(Code.parse("7-maple-river"), [f"127.0.0.1:{listener.getsockname()[1]}"], REQUEST)
 
 
-def test_a_run_that_does_not_invite_says_so():
+def test_a_run_that_does_not_invite_says_so(monkeypatch):
+    monkeypatch.setattr("coterie.transport.pairing.redeem.RETRY_S", 0.0)
     with (
         closing(PortForwarder(open_listen_socket("127.0.0.1:0"), 0)) as forwarder,
         pytest.raises(Refused, match="start the run with --invite"),

@@ -237,8 +237,8 @@ class GrantClient:
         endpoint = self._endpoint
         try:
             connection = socket.create_connection(split_host_port(endpoint), CONNECT_TIMEOUT_S)
-        except (OSError, UnicodeError):
-            raise NoResponse("unreachable", endpoint) from None
+        except (OSError, UnicodeError) as error:
+            raise NoResponse("unreachable", endpoint) from error
         self._session = Session(connection, is_run=False)
         try:
             return _exchange(self._session, self._proof, request, endpoint)
@@ -257,8 +257,8 @@ def _exchange(
         else:
             session.send(Opening(pairing_id=proof[0], element=_ANY_ELEMENT))
         challenge = session.receive(Challenge)
-    except OSError:
-        raise NoResponse("closed", endpoint) from None
+    except OSError as error:
+        raise NoResponse("closed", endpoint) from error
     if challenge.refusal or challenge.protocol != PROTOCOL:
         raise Refused(challenge.refusal or "version", endpoint, challenge.workload)
     session.secure(session.finish(challenge.element) if isinstance(proof, Code) else proof[1])

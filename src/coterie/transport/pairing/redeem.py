@@ -42,23 +42,27 @@ def redeem(
     While a run is starting, this calls `on_wait` and tries again, which costs no attempt.
     """
     refusals = []
-    starting: dict[str, int] = {}  # with the number of failed connections
-    for at in chain(islice(endpoints, MAX_RUNS), _repeated(starting)):
+    starting = set[str]()
+    misses: dict[str, int] = {}  # the endpoints to try again, with their failed connections
+    for at in chain(islice(endpoints, MAX_RUNS), _repeated(misses)):
         try:
             return at, request_grant(at, code, request)
         except Refused as refusal:
+            # The takeover of the port can also refuse or close the very first connection.
+            may_be_starting = at in starting or isinstance(refusal.__cause__, ConnectionError)
             if refusal.reason == "starting":
-                starting[at] = 0
+                starting.add(at)
+                misses[at] = 0
                 on_wait(refusal.workload)
             elif refusal.reason not in UNCERTAIN_REASONS:
                 raise
-            elif at in starting and isinstance(refusal, NoResponse):
-                starting[at] += 1
-                if starting[at] == MAX_MISSES:
-                    del starting[at]
-                    refusals.append(Refused("ended", at))
+            elif may_be_starting and isinstance(refusal, NoResponse):
+                misses[at] = misses.get(at, 0) + 1
+                if misses[at] == MAX_MISSES:
+                    del misses[at]
+                    refusals.append(Refused("ended", at) if at in starting else refusal)
             else:
-                starting.pop(at, None)
+                misses.pop(at, None)
                 refusals.append(refusal)
     if refusals:
         raise min(refusals, key=lambda each: UNCERTAIN_REASONS.index(each.reason))
