@@ -107,9 +107,11 @@ def write_project(folder, ddp_epochs=2):
     """Write all workloads into a new folder, and return it."""
     folder.mkdir(parents=True, exist_ok=True)
     job = {key: value for key, value in JOB.items() if key != "agents"}
+    # In bfloat16, which some CPUs would choose, the rounding depends on the agents' shares.
+    task = {"kind": "language_model", "model": MODEL, "precision": "float32"}
     fine_tuning = {
         "name": "chats",
-        "task": {"kind": "language_model", "model": MODEL, "train": "chats.jsonl"},
+        "task": task | {"train": "chats.jsonl"},
         "optimizer": {"call": "torch.optim:SGD", "with": {"lr": 0.5}},
         "batch": 8,
         "until": {"epochs": 2},
