@@ -1,4 +1,4 @@
-"""Lets the user's code import its own modules, even if they have the names of loaded libraries.
+"""Makes `import yaml` in the user's code find the project's own `yaml.py`, as plain Python does.
 
 Coterie has imported many standard and installed modules before that code runs, and they would
 otherwise win.
@@ -77,7 +77,7 @@ def importing_own_modules(folder: Path, includes_main: bool = True) -> Iterator[
 
 
 def _hidden_modules(folder: Path) -> dict[str, ModuleSpec]:
-    """Return the modules in a folder that have the same name as a library that is loaded."""
+    """Return the folder's modules whose names belong to a library that is already imported."""
     hidden = {}
     for name, module in sys.modules.copy().items():
         if "." in name or name in ("coterie", "__main__"):
