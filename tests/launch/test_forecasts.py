@@ -106,14 +106,43 @@ def midnights_in_utc(days, winter_h):
         (midnights_in_utc(DAYS, 1), None),
         (midnights_in_utc(DAYS, 0), None),
         (midnights_in_utc((MONTHS + 197).astype("M8[D]"), 1), None),
-        (np.busday_offset(MONTHS.astype("M8[D]") - 1, 0, "backward"), ["2007-11-30", "2007-12-31"]),
-        (np.busday_offset(MONTHS.astype("M8[D]"), 0, "forward"), ["2007-12-01", "2008-01-01"]),
     ],
 )
 def test_periods_and_shifted_dates_are_continued(cells, expected, capsys):
     write(t=cells[:95], y=SALES[:95])
     assert future(fit())[1]["t"][:2] == (expected or cells[95:97])
     assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("days", "roll"),
+    [
+        (MONTHS.astype("M8[D]"), "forward"),
+        ((MONTHS + 4).astype("M8[D]") - 1, "backward"),
+        (MONTHS.astype("M8[D]") + 14, "forward"),
+        (MONTHS.astype("M8[D]") + 14, "backward"),
+        ((MONTHS + 2 * N).astype("M8[D]") - 1, "backward"),
+    ],
+)
+def test_business_days_of_months_are_continued(days, roll, capsys):
+    dates = np.busday_offset(days, 0, roll)
+    assert (dates != days)[95:].any()
+    write(t=dates[:95], y=SALES[:95])
+    assert future(fit())[1]["t"] == [*map(str, dates[95:])]
+    assert "avoid weekends, but may fall on holidays" in capsys.readouterr().err
+
+
+def test_a_future_row_keeps_its_date_after_a_holiday():
+    dates = np.busday_offset(MONTHS.astype("M8[D]"), 0, "forward", holidays=["2008-01-01"])
+    write(t=dates, y=[*SALES[:95], *[""] * 5])
+    assert future(fit())[1]["t"][:2] == ["2007-12-03", "2008-01-02"]
+
+
+def test_monthly_dates_that_vary_for_another_reason_cause_a_warning(capsys):
+    dates = np.busday_offset(MONTHS.astype("M8[D]"), 0, "forward", "Sun Mon Tue Wed Thu")
+    write(t=dates[:95], y=SALES[:95])
+    assert future(fit())[1]["t"][:2] == ["2007-12-01", "2008-01-01"]
+    assert "fall on the usual day of the month" in capsys.readouterr().err
 
 
 def test_instants_are_read_in_any_time_zone(capsys):

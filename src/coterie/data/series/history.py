@@ -74,6 +74,18 @@ class History:
                 "needs regular dates. Correct the date, or aggregate the rows. Write months like "
                 "2024-01."
             )
+        # Closed days move monthly dates. Weekends can be foreseen, but holidays cannot.
+        moves_R = values[time] - self.steps_s[self.steps_R]
+        is_moved_R = abs(moves_R) > CLOCK_CHANGE_S
+        self._dates_s = self.steps_s.copy()
+        self._rule_for_dates = "fall on the usual day of the month" if is_moved_R.any() else ""
+        if is_moved_R.any() and np.is_busday(values[time].astype("M8[s]").astype("M8[D]")).all():
+            days = self.steps_s.astype("M8[s]").astype("M8[D]")
+            is_late = np.median(moves_R[is_moved_R]) > 0
+            open_days = np.busday_offset(days, 0, "forward" if is_late else "backward")
+            self._dates_s += (open_days - days) / np.timedelta64(1, "s")
+            self._rule_for_dates = "avoid weekends, but may fall on holidays"
+        self._dates_s[self.steps_R[is_moved_R]] = values[time][is_moved_R]
         names, notes = merge_names({n: values[n] for n in self.forecast.series}, self.steps_R)
         values |= names
         self.notes += notes
@@ -213,6 +225,11 @@ class History:
             num_short += len(values_T) < forecast.context
         self._note_outliers(skipped, "The forecast treats such values as unknown. ")
         self._note_outliers(kept, "The forecast relies on such values, and may be far off. ")
+        if self._rule_for_dates:
+            self.notes.append(
+                f"The dates in {forecast.time} vary by a few days. Future dates "
+                f"{self._rule_for_dates}. To set one, add its row with an empty {self.spec.label}."
+            )
         if num_short:
             self._note_short(f"{num_short:,} of {len(parts):,} series have")
         if len({steps_S[0] for _, steps_S, _ in parts}) > 1:
@@ -230,8 +247,8 @@ class History:
         """Write the dates of these steps with the clock of a row."""
         time = self.forecast.time
         [column] = (each for each in self.spec.columns if each.name == time)
-        shift_s = self.values[time][row] - self.steps_s[self.steps_R[row]]
-        times_S = self.steps_s[steps_S] + shift_s * (abs(shift_s) <= CLOCK_CHANGE_S)
+        shift_s = self.values[time][row] - self._dates_s[self.steps_R[row]]
+        times_S = self._dates_s[steps_S] + shift_s * (abs(shift_s) <= CLOCK_CHANGE_S)
         return write_times(times_S, column, self.forecast.unit, self._time_cells[int(row)])
 
     def _note_outliers(self, rows: Sequence[int], effect: str) -> None:
