@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from itertools import permutations
 from typing import Any
 
 import pytest
 
 from coterie.config.job import dump_job
+from coterie.coordinator.state.run_report import decision_from_event
 from coterie.launch.demos import demo
 
 pytestmark = pytest.mark.processes
@@ -50,11 +52,20 @@ def test_three_unequal_agents_learn_digits_while_one_is_killed_and_returns(finis
     assert summary["epochs"] >= 1  # or nothing was counted
 
 
-def test_faster_agents_get_larger_shares(finished: Any) -> None:
+def test_faster_agents_get_larger_shares(finished: Any, shared_desk: Any) -> None:
     shares = finished.answer["shares"]
     assert sum(shares.values()) == demo.BATCH
-    # On a machine whose every step costs much, the slowest may have nothing to give.
-    assert shares["agent-0"] > shares["agent-1"] > shares.get("agent-2", 0)
+
+    # A busy machine gives the agents less than their quotas, so only the measured speeds count.
+    decisions = [decision_from_event(e) for e in shared_desk.events() if e["kind"] == "decision"]
+    decision = [each for each in decisions if len(each.world.devices) == len(demo.SPEEDS)][-1]
+    assert shares == decision.chosen.shares
+    for agent, other in permutations(decision.world.devices, 2):
+        other_share = shares.get(other.name, 0)
+        if other_share > 0 and shares.get(agent.name, 0) <= other_share:
+            # Steps in lockstep are balanced at the share, and timed rounds at the whole batch.
+            ratios = [agent.step_s(size) / other.step_s(size) for size in (other_share, demo.BATCH)]
+            assert max(ratios) > 0.9, f"{agent.name} is faster than {other.name}: {shares}"
 
 
 def test_no_time_is_spent_on_baselines(finished: Any, shared_desk: Any) -> None:
