@@ -132,6 +132,20 @@ def test_business_days_of_months_are_continued(days, roll, capsys):
     assert "avoid weekends, but may fall on holidays" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(("shift_days", "roll"), [(0, "forward"), (-1, "backward")])
+def test_a_forecast_from_recent_rows_remembers_the_business_days(shift_days, roll):
+    days = MONTHS.astype("M8[D]") + shift_days
+    dates = np.busday_offset(days, 0, roll)
+    write(t=dates, y=SALES)
+    spec = fit()
+    for end in range(88, 96):
+        write(t=dates[end - 2 : end], y=SALES[end - 2 : end])
+        assert future(spec)[1]["t"] == [*map(str, dates[end : end + 5])]
+
+    write(t=days[:95], y=SALES[:95])  # These rows show that weekends are open.
+    assert future(spec)[1]["t"] == [*map(str, days[95:])]
+
+
 def test_a_future_row_keeps_its_date_after_a_holiday():
     dates = np.busday_offset(MONTHS.astype("M8[D]"), 0, "forward", holidays=["2008-01-01"])
     write(t=dates, y=[*SALES[:95], *[""] * 5])

@@ -37,6 +37,9 @@ class ForecastSpec(JobSection):
     """The days that have time steps, where Monday is 0. By default, all days have them."""
     hours: Annotated[list[Annotated[int, Field(ge=0, le=23)]], Field(min_length=1)] | None = None
     """The hours that have time steps. By default, all hours have them."""
+    business_day: Literal["next", "previous"] | None = None
+    """The business day that replaces a monthly date on a weekend. By default, the rows that a
+    forecast reads decide this."""
     seasons: list[Steps] = Field(default=[1], min_length=1)
     """The lengths of the cycles, in time steps. The simple methods use the first."""
     context: Steps
@@ -50,7 +53,7 @@ class ForecastSpec(JobSection):
     forecast, which is combined with the model's. Without them, the model forecasts alone, in
     float32, and reads outliers as they are."""
 
-    _serialize = omitted_if_none("weights")
+    _serialize = omitted_if_none("business_day", "weights")
 
     @model_validator(mode="after")
     def _check_weights(self) -> ForecastSpec:

@@ -100,6 +100,8 @@ def fit_forecast(
     history.samples("validation")  # An empty period must stop the job from being written.
     history.samples("test")
     keys["forecast"]["weights"] = weights = _fit_weights(history)
+    if history.business_day:
+        keys["forecast"]["business_day"] = history.business_day
     lines = [
         f"Forecasting {label} for {len(history.series):,} series, {forecast.horizon:,} steps of "
         f"{describe_step(forecast)} ahead.",

@@ -15,6 +15,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.config.forecast_spec import ForecastSpec
 from coterie.config.table_spec import TableSpec
 from coterie.data.features.column_cells import locate
 from coterie.data.features.table_encoding import Columns, encode
@@ -25,6 +26,7 @@ from coterie.data.series.series_names import merge_names, series_codes
 from coterie.data.series.time_column import write_times
 from coterie.data.series.time_steps import (
     CLOCK_CHANGE_S,
+    UNITS_S,
     describe_step,
     nearest_steps,
     start_of_test_s,
@@ -40,6 +42,15 @@ NUM_SAMPLES = {"training": 20_000, "validation": 5000, "test": 0, "backtest": 20
 BACKTEST_SHARE = 0.4
 MAX_CELLS = 200_000_000  # of all series with their gaps, which limits the work for a request
 ADD_HISTORY = "Include the earlier rows, for example by naming the training file too."
+
+
+def _business_day(spec: ForecastSpec, times_s: NDArray[Any], moves_s: NDArray[Any]) -> str | None:
+    """Return which business day replaces a date on a weekend, or None if weekends are open."""
+    if spec.unit in UNITS_S or not np.is_busday(times_s.astype("M8[s]").astype("M8[D]")).all():
+        return None
+    if spec.business_day or not len(moves_s):  # A few recent rows may include no weekend.
+        return spec.business_day
+    return "next" if np.median(moves_s) > 0 else "previous"
 
 
 class History:
@@ -79,9 +90,10 @@ class History:
         is_moved_R = abs(moves_R) > CLOCK_CHANGE_S
         self._dates_s = self.steps_s.copy()
         self._rule_for_dates = "fall on the usual day of the month" if is_moved_R.any() else ""
-        if is_moved_R.any() and np.is_busday(values[time].astype("M8[s]").astype("M8[D]")).all():
+        self.business_day = _business_day(self.forecast, values[time], moves_R[is_moved_R])
+        if self.business_day:
             days = self.steps_s.astype("M8[s]").astype("M8[D]")
-            is_late = np.median(moves_R[is_moved_R]) > 0
+            is_late = self.business_day == "next"
             open_days = np.busday_offset(days, 0, "forward" if is_late else "backward")
             self._dates_s += (open_days - days) / np.timedelta64(1, "s")
             self._rule_for_dates = "avoid weekends, but may fall on holidays"
