@@ -1,6 +1,7 @@
 """Redirected results never lose the characters that the encoding of standard output lacks."""
 
 import io
+import sys
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ from coterie.cli import app
 from coterie.cli.models.chat import _Transcript
 from coterie.errors import JobError
 from coterie.llm.responses.events import Text
+from coterie.machine.console.standard_streams import set_up_text_streams
 from tests.support.served_run import make_run
 
 
@@ -36,3 +38,13 @@ def test_only_a_terminal_may_replace_the_characters_of_a_response(monkeypatch, i
     else:
         with pytest.raises(JobError, match="PYTHONIOENCODING"):
             transcript.add(Text("北区"))
+
+
+@pytest.mark.parametrize(("encoding", "written"), [("latin-1", "\\u5317 ä"), ("utf-8", "北 ä")])
+def test_other_redirected_output_keeps_every_character(encoding, written, monkeypatch):
+    monkeypatch.setenv("PYTHONIOENCODING", encoding)
+    for name in ("stdout", "stderr"):
+        monkeypatch.setattr(sys, name, io.TextIOWrapper(io.BytesIO(), encoding))
+    set_up_text_streams()
+    print("北 ä", end="", flush=True)
+    assert sys.stdout.buffer.getvalue().decode(encoding) == written

@@ -23,11 +23,13 @@ def set_up_text_streams() -> None:
         sys.stdin.reconfigure(encoding=encoding)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(encoding=encoding, errors="replace", line_buffering=True)
+            # A file must not lose a character. On a screen, an escape would only take up room.
+            errors = "replace" if stream.isatty() else "backslashreplace"
+            stream.reconfigure(encoding=encoding, errors=errors, line_buffering=True)
 
 
 def check_encodable(result: str) -> None:
-    """Raise JobError if a pipe or a file would receive question marks in place of this text."""
+    """Raise JobError if a pipe or a file would receive escapes in place of this text."""
     try:
         result.encode(sys.stdout.encoding or "utf-8", "surrogateescape")
     except UnicodeEncodeError as error:
