@@ -20,8 +20,12 @@ def is_user_module(module_name: str | None) -> bool:
     package = (module_name or "").partition(".")[0]
     if package in ("coterie", "torch") or package in sys.stdlib_module_names:
         return False
-    path = getattr(sys.modules.get(package), "__file__", None) or ""
-    return _LIBRARY_FOLDERS.isdisjoint(Path(path).parts)
+    return not is_library_path(getattr(sys.modules.get(package), "__file__", None) or "")
+
+
+def is_library_path(path: str) -> bool:
+    """Return whether a path lies among the installed packages."""
+    return not _LIBRARY_FOLDERS.isdisjoint(Path(path).parts)
 
 
 def path_before_libraries() -> list[str]:

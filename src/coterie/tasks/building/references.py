@@ -8,6 +8,7 @@ import inspect
 import re
 import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
@@ -21,7 +22,7 @@ from coterie.config.named_code import (
 )
 from coterie.config.validation import is_quoted_number
 from coterie.errors import CoterieError, JobError, UserCodeError, quoted
-from coterie.machine.dependencies.own_modules import prefer_own_modules
+from coterie.machine.dependencies.own_modules import preferring_own_modules
 from coterie.machine.dependencies.user_modules import path_before_libraries
 
 _REMEDIES = (
@@ -145,10 +146,9 @@ def import_module(name: str, root: str | Path) -> ModuleType:
     if root not in path_before_libraries():
         sys.path.insert(0, root)
         importlib.invalidate_caches()
-    if name not in sys.modules:
-        prefer_own_modules(Path(root))
     try:
-        module = importlib.import_module(name)
+        with nullcontext() if name in sys.modules else preferring_own_modules(Path(root)):
+            module = importlib.import_module(name)
     except ModuleNotFoundError as error:
         if error.name is None or not f"{name}.".startswith(f"{error.name}."):
             raise UserCodeError(_import_failure(name, error)) from error
