@@ -140,6 +140,8 @@ def test_a_job_gets_the_module_of_a_folder_that_it_adds(tmp_path):
         "exec('import pickle; mean = pickle.loads(STORED)', found := {'STORED': STORED})\n"
         "mean = found['mean']",
         "import importlib; mean = importlib.import_module('statistics').mean",
+        "import importlib, statistics; importlib.import_module('statistics').mean = lambda _: -8\n"
+        "mean = lambda values: statistics.mean(values) + 1",
         "import pickle; from statistics import Summary, mean\n"
         "summary, mean = pickle.loads(pickle.dumps((Summary(), mean)))\n"
         "assert type(summary) is Summary",

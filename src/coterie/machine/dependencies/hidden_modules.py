@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from coterie.machine.dependencies.user_modules import is_user_module
+from coterie.machine.processes.python_command import code_command
 
 _REPLAY = """
 import contextlib, json, sys
@@ -50,8 +51,7 @@ def is_loaded_by(name: str, imports: tuple[tuple[str, ...], ...]) -> bool:
     Each import consists of a module's name and the names that are imported from it.
     """
     request = json.dumps([name, imports]).encode()
-    command = [sys.executable, "-P", "-c", _REPLAY]
-    return subprocess.run(command, input=request, capture_output=True).returncode == 0
+    return subprocess.run(code_command(_REPLAY), input=request, capture_output=True).returncode == 0
 
 
 class _SharedName(ModuleType):
@@ -70,7 +70,9 @@ class _SharedName(ModuleType):
         return getattr(library, name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        setattr(_modules_of(self)[1], name, value)
+        own, library = _modules_of(self)
+        is_submodule = isinstance(value, ModuleType)  # Python sets it when the library imports it.
+        setattr(own if name in vars(own) and not is_submodule else library, name, value)
 
 
 def _modules_of(shared: _SharedName) -> Any:

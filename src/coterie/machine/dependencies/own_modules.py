@@ -9,7 +9,6 @@ from __future__ import annotations
 import builtins
 import functools
 import importlib
-import inspect
 import os
 import sys
 from collections.abc import Iterator, Mapping
@@ -17,7 +16,6 @@ from contextlib import ExitStack, closing, contextmanager
 from importlib.machinery import ModuleSpec
 from importlib.util import module_from_spec
 from pathlib import Path
-from traceback import walk_stack
 from types import ModuleType
 from typing import Any
 
@@ -119,7 +117,7 @@ class _OwnModules:
         level: int = 0,
     ) -> Any:
         is_users = not level and self._is_users(globals or {})
-        if is_users and (own := self.load(name)):
+        if is_users and (own := self._load(name)):
             return own
         module = plain_import(name, globals, locals, fromlist, level)
         if is_users and not is_user_module(name):
@@ -127,11 +125,14 @@ class _OwnModules:
         return library_of(module)
 
     def _import_module(self, plain_import: Any, name: str, package: str | None = None) -> Any:
-        callers = (frame.f_globals for frame, _ in walk_stack(inspect.currentframe()))
-        wrappers = __name__, patched.__module__
-        caller = next((each for each in callers if each.get("__name__") not in wrappers), {})
-        own = self._is_users(caller) and self.load(name)
-        return own or library_of(plain_import(name, package))
+        self.prepare_lookup(name)
+        return plain_import(name, package)
+
+    def prepare_lookup(self, name: str) -> None:
+        """Load the module that a lookup by name might mean. Its caller may also be a library."""
+        spec = self._spec(name.partition(".")[0])
+        if spec is not None and ("." not in name or spec.submodule_search_locations is not None):
+            self._load(name)
 
     def _is_users(self, module_globals: Mapping[str, Any]) -> bool:
         self._notice_path()
@@ -143,12 +144,10 @@ class _OwnModules:
         file = module_globals.get("__file__") or ""
         return _is_inside(file, self._folder, *self._added) and is_user_module(name)
 
-    def load(self, name: str) -> ModuleType | None:
+    def _load(self, name: str) -> ModuleType | None:
         """Return the project's module of this name, if a library's module hides it."""
         package = name.partition(".")[0]
-        if package in sys.modules and package not in self._specs:
-            self._specs[package] = self._find_spec(package)
-        if (spec := self._specs.get(package)) is None:
+        if (spec := self._spec(package)) is None:
             return None
         if name != package or spec.submodule_search_locations is not None or spec.loader is None:
             raise JobError(
@@ -163,6 +162,12 @@ class _OwnModules:
                 spec.loader.exec_module(module)
                 self._stack.enter_context(undo.pop_all())
         return self._modules[name]
+
+    def _spec(self, name: str) -> ModuleSpec | None:
+        self._notice_path()
+        if name in sys.modules and name not in self._specs:
+            self._specs[name] = self._find_spec(name)
+        return self._specs.get(name)
 
     def _find_spec(self, name: str) -> ModuleSpec | None:
         if name in self._modules:
@@ -187,8 +192,8 @@ def _watch_unpickling() -> None:
     """Load a project's module before pickle looks for a class or a function in it."""
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "pickle.find_class" and "." not in arguments[0]:
+        if event == "pickle.find_class":
             for own in _WATCHING.copy():
-                own.load(arguments[0])
+                own.prepare_lookup(arguments[0])
 
     sys.addaudithook(audit)
