@@ -1,8 +1,11 @@
 """Generated batch scripts give the local result under real Slurm daemons. Run `make test-slurm`."""
 
 import os
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from coterie.deploy.needs import parse_quantity
@@ -73,6 +76,29 @@ def assert_complete(run):
     assert_no_sample_is_lost(run)
 
 
+def used_bytes(node):
+    """Return a node's resident memory. Pages that a fork shares with its parent count once."""
+    total_bytes = 0
+    for process in node.processes():
+        with suppress(psutil.NoSuchProcess):
+            if process.name().startswith("slurm"):
+                continue
+            is_fork = process.cmdline() == psutil.Process(process.ppid()).cmdline()
+            total_bytes += process.memory_full_info().uss if is_fork else process.memory_info().rss
+    return total_bytes
+
+
+def await_most_used_bytes(slurm, job):
+    """Wait until a job has completed, and return the most memory that it used on one node."""
+    most_bytes = 0
+    with ThreadPoolExecutor() as pool:
+        state = pool.submit(slurm.await_end, job)
+        while wait([state], timeout=0.5).not_done:
+            most_bytes = max(most_bytes, *map(used_bytes, slurm.nodes.values()))
+    assert state.result() == "COMPLETED"
+    return most_bytes
+
+
 @pytest.mark.parametrize("kind", TRAININGS)
 def test_a_training_gives_the_local_result(slurm, project, kind):
     training = TRAININGS[kind]
@@ -80,13 +106,13 @@ def test_a_training_gives_the_local_result(slurm, project, kind):
     for name in training.outputs:
         (project / name).unlink()
     job = slurm.submit(training.source, "--nodes=2", "--set=name=again", *training.options)
-    assert slurm.await_end(job) == "COMPLETED"
+    most_bytes = await_most_used_bytes(slurm, job)  # The job may fork input workers.
     run = project / "runs/again"
     assert working_agents(run) == AGENTS
     assert_same_result(training.result(run, project), expected)
     requested_bytes = parse_quantity(slurm.fields(job)["MinMemoryNode"] + "i")
-    print(f"The request is {requested_bytes / slurm.peak_bytes:.2f} times the peak.")
-    assert slurm.peak_bytes < requested_bytes <= 2 * slurm.peak_bytes
+    print(f"The request is {requested_bytes / most_bytes:.2f} times the peak.")
+    assert most_bytes < requested_bytes <= 2 * slurm.peak_bytes
 
 
 def test_a_server_is_refused(slurm):
