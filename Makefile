@@ -10,7 +10,7 @@ WORKERS ?= 2
 VENV ?= .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.stamp
-SOURCES := src tests docs/conf.py docs/generate.py .ci/parts $(wildcard examples) $(wildcard benchmarks)
+SOURCES := src tests docs/conf.py docs/generate.py $(wildcard examples) $(wildcard benchmarks)
 # Without cached bytecode, each target compiles all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_ADDOPTS := --durations=15 --durations-min=1 $(PYTEST_ADDOPTS)
@@ -55,7 +55,7 @@ demo: $(READY)
 setup: $(READY)
 
 test: $(READY)
-	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) --tier quick $(END_HANGS)
+	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) -m "not slow" $(END_HANGS)
 
 ci:
 	PYTHON=$(PYTHON) .ci/run

@@ -47,13 +47,7 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "coterie"))
 
 gc.set_threshold(50_000)  # With the default, garbage collection takes a tenth of the time.
 
-pytest_plugins = [
-    "tests.support.coordinator_harness",
-    "tests.support.costs",
-    "tests.support.history",
-    "tests.support.skips",
-    "tests.support.tiers",
-]
+pytest_plugins = ["tests.support.coordinator_harness", "tests.support.skips"]
 
 
 @contextmanager

@@ -416,6 +416,7 @@ class TestCluster:
         result = coterie("plan", self.JOB, "--cluster", self.HOME, "--measure")
         assert "steps are too slow: a short test obtained only 0.01" in result.stdout
 
+    @pytest.mark.slow
     def test_plan_allocates_machines_to_several_jobs(self) -> None:
         shared = EXAMPLES / "07_two_jobs"
         words = ("plan", self.JOB, shared / "narrow.yaml", "--cluster", shared / "cluster.yaml")
@@ -1172,6 +1173,7 @@ main()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("words", "code"), [(["--version"], 0), (["explain", "nowhere"], 2)])
 def test_a_command_ends_normally_although_threads_wait_for_a_store(
     words: list[str], code: int

@@ -28,7 +28,6 @@ from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import load_job
 from tests.support.manual import BLOCK, DOCS, EXAMPLES, ROOT, SOURCES, blocks, invoke, save_files
 
-pytestmark = pytest.mark.smoke  # No record shows which files these tests read.
 PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md"), ROOT / "benchmarks" / "README.md"])
 OTHER_PROGRAMS = {"cd", "curl", "docker", "git", "kubectl", "pip", "python", "sbatch", "sky"}
 OTHER_PROGRAMS |= {"export", "llama-cli", "lm_eval", "loginctl", "ollama", "ssh", "systemctl"}
@@ -146,6 +145,7 @@ def test_the_manual_is_short():
 # -- Commands, files and snippets ------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 @pages_with("sh")
 def test_commands_are_valid(page):
     targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), flags=re.MULTILINE)

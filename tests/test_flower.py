@@ -129,7 +129,7 @@ def free_port():
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_job_learns_as_the_client_app_of_a_supernode(programs, tmp_path):
     address = f"127.0.0.1:{(port := free_port())}"
     (tmp_path / "app").mkdir()

@@ -21,7 +21,7 @@ from coterie.transport.fetch.files import BLOCK_BYTES, block_hash
 from coterie.transport.fetch.messages import MODEL_BLOCKS, MODEL_HOLDERS, ChainPlace
 from tests.support.fetch_channel import FetchChannel
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 NUM_BLOCKS = 24
 
 

@@ -312,6 +312,7 @@ def _small_buckets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fragments, "BUCKET_BYTES", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("learn", [learn_as_job, learn_in_loops])
 @pytest.mark.parametrize("case", CASES)
 def test_agents_learn_what_plain_pytorch_learns(env: Any, case: str, learn: Any) -> None:
@@ -380,6 +381,7 @@ SCRIPTS: dict[str, Script] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [MOMENTUM, ADAMW])
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_agents_learn_what_a_script_learns_alone(env: Any, script: str, optimizer: Any) -> None:

@@ -21,7 +21,7 @@ def small_slabs(monkeypatch):
     monkeypatch.setattr(timed_update, "CPU_SLAB", 2048)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("num", [4, 2, 1])
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_slabs_give_the_result_of_whole_vectors(strategy, num):

@@ -18,7 +18,6 @@ import pytest
 from coterie.former_modules import MODULES as FORMER_MODULES
 from tests.support.source_tree import MODULES, ROOT, SRC, dotted, imports, nodes, tree
 
-pytestmark = pytest.mark.smoke  # No record shows which files these tests read.
 MAX_FUNCTION_LINES = 80
 MAX_ARGUMENTS = 7
 
@@ -140,6 +139,7 @@ def every_module(check: Callable[[Path], None]) -> Callable[[], None]:
     return test
 
 
+@pytest.mark.smoke
 @every_module
 def test_functions_are_short(path: Path) -> None:
     long = {f.name: num_lines(f) for f in functions(tree(path))}
@@ -211,6 +211,7 @@ def test_imports_have_no_cycles(name_of: Callable[[str], str]) -> None:
     graphlib.TopologicalSorter(graph).prepare()  # CycleError names the cycle
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", TORCH_FREE)
 def test_importing_loads_neither_torch_nor_ray(name: str) -> None:
     status, loaded, output = loaded_after(f"import {name}")
@@ -239,6 +240,7 @@ def test_only_timestamps_use_the_wall_clock(path: Path) -> None:
     assert read == []
 
 
+@pytest.mark.smoke
 def test_help_answers_without_torch() -> None:
     status, loaded, output = loaded_after(
         "sys.argv = ['coterie', '--help']; from coterie.cli import main; main()"

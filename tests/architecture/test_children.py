@@ -2,11 +2,7 @@
 
 import ast
 
-import pytest
-
 from tests.support.source_tree import MODULES, dotted, nodes, tree
-
-pytestmark = pytest.mark.smoke
 
 EXCEPTIONS = {
     "coterie.machine.processes.python_command": "It builds the commands.",

@@ -10,7 +10,6 @@ import pytest
 from tests.support.source_tree import MODULES, dotted, imports, nodes, tree
 
 # A name with a dot is a module's function. Other names are modules or attributes.
-pytestmark = pytest.mark.smoke  # No record shows which files these tests read.
 SIGNS = {
     "source": {"ast", "linecache", "tokenize", "inspect.getsource", "inspect.getsourcelines"},
     "bytecode": {"dis", "co_names", "co_varnames", "co_consts", "co_code"},
@@ -85,6 +84,7 @@ def signs(module):
     return found
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", SIGNS)
 def test_only_the_listed_modules_inspect_code(kind):
     found = {dotted(m).removeprefix("coterie.") for m in MODULES if signs(m) & SIGNS[kind]}

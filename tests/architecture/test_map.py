@@ -3,11 +3,8 @@
 import ast
 import re
 
-import pytest
-
 from tests.support.source_tree import ROOT, SRC, tree
 
-pytestmark = pytest.mark.smoke  # No record shows which files these tests read.
 PAGE = ROOT / "docs" / "concepts" / "architecture.md"
 
 

@@ -18,7 +18,6 @@ from coterie.config.cluster import Cluster
 from coterie.config.job import Job
 from coterie.config.use_spec import UseSpec
 
-pytestmark = pytest.mark.smoke  # No record shows which files these tests read.
 SOURCES = Path(__file__).resolve().parents[2] / "src" / "coterie"
 FILLED_IN = "\ufffc"  # stands for the expressions of an f-string
 FORMAT_NAMES = ("coterie checkpoint", "coterie secure")  # these strings label stored data
@@ -116,6 +115,7 @@ def unknown_keys(text: str) -> Iterator[str]:
             yield f"--{option} {name}"
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("find", [unknown_commands, unknown_options, unknown_keys])
 def test_messages_name_only_what_exists(find):
     assert len(messages()) > 1000

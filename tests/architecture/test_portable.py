@@ -111,13 +111,17 @@ def test_each_kind_of_use_is_found(source):
 
 @needs_linux
 @pytest.mark.processes
-@pytest.mark.parametrize("is_windows", [pytest.param(True, marks=pytest.mark.smoke), False])
+@pytest.mark.parametrize(
+    "is_windows",
+    [pytest.param(True, marks=pytest.mark.smoke), pytest.param(False, marks=pytest.mark.slow)],
+)
 def test_processes_signals_and_locks_behave_alike(desk, is_windows):
     desk = imitating_windows(desk) if is_windows else desk
     done = desk.finish(desk.python(process_checks.__file__, "check_all"))
     assert (done.code, done.out) == (0, "well 你好\n"), done.err
 
 
+@pytest.mark.slow
 @needs_linux
 @pytest.mark.processes
 def test_one_machine_works_without_features_of_linux(desk):
@@ -128,7 +132,7 @@ def test_one_machine_works_without_features_of_linux(desk):
 
 @needs_linux
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_survives_its_coordinator_and_is_saved_on_ctrl_c(desk):
     interrupted_runs.kill_and_interrupt(
         imitating_windows(desk),

@@ -9,7 +9,6 @@ import pytest
 from tests.support.private_names import CORE, LIBRARIES, OVERRIDES, REQUIRED_EARLIER
 from tests.support.source_tree import MODULES, dotted, imports, nodes, tree
 
-pytestmark = pytest.mark.smoke  # No record shows which files these tests read.
 PATHS = {dotted(path): path for path in MODULES}
 PRIVATE = re.compile(r"(?<![^.:])_[a-zA-Z]\w*")  # one part of a dotted name
 # Python, IPython or Weights & Biases document these, in spite of their underscore.
@@ -96,6 +95,7 @@ def foreign_names(root):
     return private - own - inherited(root) - OWN
 
 
+@pytest.mark.smoke
 def test_a_test_hides_each_private_name():
     covered = {
         (f"coterie.{uses.module}", name)

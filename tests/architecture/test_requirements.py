@@ -5,13 +5,11 @@ import runpy
 import sys
 from collections import defaultdict
 
-import pytest
 from packaging.requirements import Requirement
 
 from coterie.config.installed import EXTRAS
 from tests.support.source_tree import MODULES, ROOT, imports, tree
 
-pytestmark = pytest.mark.smoke  # No record shows which files these tests read.
 VERSIONS = runpy.run_path(str(ROOT / ".ci" / "versions"))
 PROJECT = VERSIONS["read_project"]()
 DISTRIBUTIONS = {"yaml": "pyyaml", "zmq": "pyzmq"} | {key: each[0] for key, each in EXTRAS.items()}

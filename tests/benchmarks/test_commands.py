@@ -72,6 +72,7 @@ def test_documented_commands_are_accepted(
         run(name, *shlex.split(options))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("results/*.json")), ids=lambda path: path.stem)
 def test_stored_results_print(path: Path, run: Run, capsys: pytest.CaptureFixture[str]) -> None:
     (name,) = (name for name in NAMES if name.rpartition(".")[2] == path.stem.partition(".")[0])

@@ -54,6 +54,6 @@ def test_the_run_can_be_evaluated():
     assert "r2" in coterie("evaluate orders orders.csv").stdout
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_run_can_be_exported():
     coterie("export orders --to onnx")

@@ -127,6 +127,7 @@ def test_predict_over_grpc_returns_the_outputs_of_the_signature(folder):
     assert set(outputs) == set(signatures.value.signature_def["serving_default"].outputs)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium on PATH")
 def test_the_page_suggests_categories_and_accepts_missing_values(folder, monkeypatch):

@@ -22,7 +22,7 @@ from tests.support.llm.responses import FORMATS, make_tokenizer, template, trans
 
 FOLDER = Path(os.environ.get("APPLICATIONS", "")).absolute()
 pytestmark = [
-    pytest.mark.long,
+    pytest.mark.slow,
     pytest.mark.processes,
     pytest.mark.skipif("APPLICATIONS" not in os.environ, reason="make test-applications runs them"),
 ]

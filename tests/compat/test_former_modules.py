@@ -72,6 +72,7 @@ def test_a_moved_module_is_loaded_once(former, current):
     assert module.__spec__.name == f"coterie.{current}"
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_moved_entry_point_runs_under_its_former_path():
     # Without arguments, the process fails within its own code.

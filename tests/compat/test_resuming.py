@@ -34,6 +34,7 @@ def resumed_runs(shared_desk, copy):
     return shared_desk.folder
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("run", "kinds"),

@@ -70,6 +70,7 @@ def test_a_policy_plays_as_well_and_resumes(enter, coterie):
     assert end["steps"] == 12
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("project", "command", "steps"),

@@ -24,12 +24,13 @@ def test_logs_are_read(coterie, tmp_path, monkeypatch, project):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_on_a_table_resumes(desk, monkeypatch):
     stored_runs.enter_project("people", desk.folder, monkeypatch)
     stored_runs.check_resuming("people", "until.epochs=5", 75)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_an_interrupted_ddp_script_resumes_to_the_weights_of_torchrun(desk):
     """The stored run had two ranks, and stopped in its second epoch, after 7 of 20 steps."""

@@ -34,12 +34,13 @@ def test_logs_are_read(coterie, tmp_path, monkeypatch, project, run, audit):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_on_typed_columns_resumes(desk, monkeypatch):
     stored_runs.enter_project("orders", desk.folder, monkeypatch)
     stored_runs.check_resuming("orders", "until.epochs=4", 40)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_real_ranks_resume_for_another_epoch(desk):
     """The stored run had two ranks, and finished two epochs of four steps."""

@@ -26,6 +26,7 @@ acts = st.lists(
 ASKED = [*5 * ["all-reduce"], *5 * ["local-sgd(4)"], "auto"]  # to weigh all is most of the work
 
 
+@pytest.mark.slow
 @settings(
     max_examples=settings.default.max_examples,
     suppress_health_check=[HealthCheck.function_scoped_fixture],
@@ -451,6 +452,7 @@ def evict(harness, **options):
     return h
 
 
+@pytest.mark.slow
 def test_an_evicted_agent_that_reconnects_is_not_profiled_again(harness):
     h = evict(harness)
     num_probes = len(h.messages_of(messages.ProbeSteps, to="b"))

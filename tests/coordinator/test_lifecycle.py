@@ -91,6 +91,7 @@ def test_an_agent_that_is_lost_before_the_start_may_return(harness):
     assert is_each_sample_used_once(h.run_to_end())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["a", "b", "c"])
 @pytest.mark.parametrize("phase", PHASES, ids=lambda phase: phase.__name__)
 def test_a_loss_at_any_point_costs_no_sample_and_no_step(harness, phase, victim):
@@ -105,6 +106,7 @@ def test_a_loss_at_any_point_costs_no_sample_and_no_step(harness, phase, victim)
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("phase", PHASES[:-1], ids=lambda phase: phase.__name__)
 @pytest.mark.parametrize(("victim", "answers"), [("a", 0), ("a", 8), ("b", 3), ("c", 0), ("c", 3)])
 def test_a_second_loss_during_recovery_costs_no_sample(harness, phase, victim, answers):

@@ -69,7 +69,7 @@ def test_the_main_process_leaves_a_slow_machine_and_returns_for_the_last_steps(h
     assert "from b to a, because training is about to end" in text
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_it_returns_when_its_machine_is_fast_again(h):
     h.num_script_epochs = 6
     h.run_until(lambda: moves(h))

@@ -95,6 +95,7 @@ def commit_without_c(h: Any) -> None:
             h.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "happen"),
     [
@@ -114,6 +115,7 @@ def test_the_ledger_can_be_restored_at_every_moment(harness, happen, strategy):
         assert json.loads(json.dumps(found)) == books
 
 
+@pytest.mark.slow
 def test_a_truncated_log_leaves_each_sample_in_one_place(harness):
     h, _ = watched(harness, 3, lose_a_member, until={"epochs": 5.0})
     began = next(at for at, event in enumerate(h.events) if event["kind"] == "books")
@@ -258,6 +260,7 @@ acts = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(
     max_examples=settings.default.max_examples // 2,
     suppress_health_check=[HealthCheck.function_scoped_fixture],

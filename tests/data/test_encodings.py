@@ -151,6 +151,7 @@ def test_records_for_a_language_model_keep_their_encoding(tmp_path):
         pinned(spec.model_copy(update={"encoding": "gb18030"}), tmp_path, spec.model_dump())
 
 
+@pytest.mark.slow
 def test_the_commands_store_the_encoding_and_write_predictions_for_excel(tmp_path, monkeypatch):
     def run(*arguments, exit_code=0):
         result = CliRunner().invoke(app, arguments)

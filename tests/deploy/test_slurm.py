@@ -169,7 +169,7 @@ def test_only_a_preempted_job_is_requeued(tmp_path, monkeypatch, receivers, stat
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_outlives_an_agent_and_its_time_limit(tmp_path):
     out = tmp_path / "it's $HOME `a`"
     log, options = out / "digits/events.jsonl", ("--runs", out, "--set=agents.use_all=true")

@@ -2,7 +2,7 @@ import socket
 
 import pytest
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def test_an_edge_agent_comes_first_and_outlasts_its_federation(desk):

@@ -10,7 +10,7 @@ from coterie.errors import EXIT_TERMINATED
 from coterie.runs.folder.requests import send_request
 from coterie.transport.control.key_files import write_key_files
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = pytest.mark.processes
 
 PLAIN = """
 import torch
@@ -135,6 +135,7 @@ class Moves:
         return [event for event in self.desk.events() if event["kind"] == kind]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "name", "error"),
     [
@@ -156,6 +157,7 @@ def test_any_script_runs_to_its_end(desk, text, name, error):
     assert {each["can_resume"] for each in moves.logged("progress")} == {False}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "stops_run"),
     [("auto", True), ("auto", False), ("real-ranks", True), ("real-ranks", False)],
@@ -181,6 +183,7 @@ def test_an_interrupted_script_writes_the_files_of_an_uninterrupted_one(desk, mo
     assert (desk.folder / "end.txt").read_text().split() == ["closing", "finally", "atexit"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("epochs", ["range", "me.epochs"])
 def test_an_interrupted_script_keeps_its_variables_and_its_folder(desk, tmp_path_factory, epochs):
     moves = Moves(desk)
@@ -211,6 +214,7 @@ def test_the_files_of_a_script_that_moves_end_in_one_folder(desk):
     assert not [*desk.folder.rglob("set-aside")]
 
 
+@pytest.mark.slow
 def test_minutes_add_up_across_parking_and_a_resume(desk):
     moves = Moves(desk)
     job = desk.job(until={"minutes": 0.15})
@@ -227,6 +231,7 @@ def test_minutes_add_up_across_parking_and_a_resume(desk):
     assert 0 < last["trained_s"] - last["elapsed_s"] <= before_s + 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_script", [False, True], ids=["task", "script"])
 def test_a_run_that_was_stopped_at_its_last_step_finishes(desk, is_script):
     moves = Moves(desk)

@@ -9,7 +9,7 @@ import yaml
 from tests.support.desk import JOB, TASK
 from tests.support.private_network import CODE, SOURCES, private_network
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SCRIPT = """
 import coterie, shop, torch
 

@@ -13,7 +13,7 @@ from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.staged_files import STAGING_FOLDER
 from tests.support.desk import JOB
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 WIDTH = 30_000  # 1.6 MB of weights
 TASK = {**JOB["task"], "model": {"call": "shop:net", "with": {"width": WIDTH}}}

@@ -10,7 +10,7 @@ from coterie.machine.processes.parent_process import is_alive
 from tests.support.desk import JOB, TASK
 from tests.support.private_network import CODE, TIMEOUT_S, private_network
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def until(condition):

@@ -19,7 +19,7 @@ def train(desk, *arguments):
     return finished.answer
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_tables_travel_between_agents(desk):
     cliff = {"kind": "reinforcement", "environment": "CliffWalking-v1", "algorithm": "q-learning"}
     task = {"kind": "separate", "tasks": {"ann": cliff, "bob": cliff}}
@@ -32,7 +32,7 @@ def test_tables_travel_between_agents(desk):
     assert TrainedAgent.of(desk.runs / "small", "bob").test(1, seed=0)["return"] == -13
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_two_agents_learn_a_game_together_and_resume(desk):
     job = (EXAMPLES / "spread.yaml", "--set", "agents={local: 2, use_all: true}")
     train(desk, *job, "--set", "until={steps: 20}")

@@ -13,7 +13,7 @@ from coterie.runs.log.event_log import read
 from tests.support.desk import JOB, TASK
 from tests.support.private_network import Command, Host, private_network
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 FEDERATION = Path(__file__).parents[2] / "examples/19_federated"
 REQUEST = """

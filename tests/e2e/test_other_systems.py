@@ -12,7 +12,7 @@ from coterie.runs.log.audit import audit
 from tests.support.desk import TASK
 from tests.support.other_desk import imitating_windows
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MAIN = "\nfrom coterie.cli import main\nmain()"
 SCRIPT = """

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.served_run import infer, make_run
 
-pytestmark = [pytest.mark.processes, pytest.mark.cold, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.cold, pytest.mark.slow]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SHARED_BATCHES = """

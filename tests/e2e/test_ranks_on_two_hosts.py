@@ -6,7 +6,7 @@ import torch
 from coterie.runs.log.event_log import read
 from tests.support.private_network import CODE, private_network
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 SCRIPT = """
 import os, sys, time, torch

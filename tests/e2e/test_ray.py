@@ -101,7 +101,7 @@ def home(desk: Any, monkeypatch: pytest.MonkeyPatch) -> Path:
     return home
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "would_query"),
     [('connect("local")', False), ("ray.init('local', include_dashboard=False)", True)],

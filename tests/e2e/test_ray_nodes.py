@@ -30,7 +30,7 @@ from tests.support.ray_guard import starts_ray, why_no_ray
 WHY = why_no_ray() or why_unshaped()
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.long,
+    pytest.mark.slow,
     starts_ray,
     pytest.mark.skipif(bool(WHY), reason=f"no cluster can be laid here: {WHY}"),
 ]

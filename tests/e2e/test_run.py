@@ -42,6 +42,7 @@ for epoch in me.epochs(int(sys.argv[1])):
 """
 
 
+@pytest.mark.slow
 def test_each_sample_is_learned_once_although_an_agent_is_killed(
     desk: Any,
 ) -> None:
@@ -77,6 +78,7 @@ def test_each_sample_is_learned_once_although_an_agent_is_killed(
     assert printed[-2:] == [f"pass {first}", f"pass {first + 1}"]
 
 
+@pytest.mark.slow
 def test_the_example_ends_where_its_loop_does(desk: Any) -> None:
     words = ("--agents", 2, "--strategy", "local-sgd(4)", "--name", "small")
     # After a replan, neither plan would have enough of the six rounds for an outcome.
@@ -116,6 +118,7 @@ torch.save(model.state_dict(), f"{me.name}.pt")
 """
 
 
+@pytest.mark.slow
 def test_an_unseeded_script_saves_the_trained_weights_whichever_agents_auto_uses(desk: Any) -> None:
     (desk.folder / "small.py").write_text(SAVING_SCRIPT)
     finished = desk.run("run", "--agents", 2, "--runs", desk.runs, "--json", "small.py")
@@ -144,9 +147,10 @@ pool.submit(save, "pool")
 atexit.register(save, "atexit")
 atexit.register(lambda: 1 / 0)
 """
-OTHER_ENDS = [pytest.param(end, marks=pytest.mark.long) for end in ("sys.exit()", "raise KeyError")]
+OTHER_ENDS = [pytest.param(end, marks=pytest.mark.slow) for end in ("sys.exit()", "raise KeyError")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["", *OTHER_ENDS])
 def test_the_threads_and_exit_handlers_of_a_script_finish_saving(desk, end):
     (desk.folder / "small.py").write_text(SAVING_SCRIPT + BACKGROUND_SAVES + end)

@@ -10,7 +10,7 @@ import torch.distributed.checkpoint as dcp
 
 from tests.support.private_network import CODE, private_network
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 SHARDS = """
 import os, shutil, signal, time, safetensors.torch, torch

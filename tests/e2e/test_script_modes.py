@@ -9,7 +9,6 @@ import pytest
 from tests.support import losses
 
 pytestmark = pytest.mark.processes
-long = pytest.mark.long
 
 HEAD = """
 import atexit, os, sys, time, torch, torch.distributed as dist
@@ -69,7 +68,7 @@ def start(desk, text, *options):
     return desk.start("run", "--agents", 2, "--json", "--runs", desk.runs, *options, "small.py")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_twenty_losses_give_the_mean_gradient_of_the_ranks(desk):
     shutil.copy(losses.__file__, desk.folder)
     end = desk.finish(start(desk, TWENTY_LOSSES, "--exact", "--ranks", 3))
@@ -80,6 +79,7 @@ def test_twenty_losses_give_the_mean_gradient_of_the_ranks(desk):
     assert desk.run("audit", "small", "--json").answer["exact"] is None
 
 
+@pytest.mark.slow
 def test_a_script_that_only_looks_for_its_rank_keeps_shared_batches(desk):
     end = desk.finish(start(desk, JOINS))
     assert end.code == 0, end.err
@@ -87,13 +87,14 @@ def test_a_script_that_only_looks_for_its_rank_keeps_shared_batches(desk):
     assert "<world size> None" in end.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "words"),
     [
         ("dist.init_process_group(); 1 / (1 - rank); dist.barrier()", "1 failed: ZeroDivision"),
-        pytest.param("torch.optim.SGD([torch.ones(1)]).step()", "trains alone", marks=long),
-        pytest.param("sys.exit(3 * rank)", "ended with 3", marks=long),
-        pytest.param("torch.multiprocessing.spawn(print)", "their own ranks", marks=long),
+        ("torch.optim.SGD([torch.ones(1)]).step()", "trains alone"),
+        ("sys.exit(3 * rank)", "ended with 3"),
+        ("torch.multiprocessing.spawn(print)", "their own ranks"),
     ],
 )
 def test_a_mistake_ends_the_run_and_is_named(desk, text, words):
@@ -103,7 +104,7 @@ def test_a_mistake_ends_the_run_and_is_named(desk, text, words):
     assert desk.await_empty() == []
 
 
-@long
+@pytest.mark.slow
 def test_the_ranks_outlive_their_coordinator_and_save_before_their_agent_leaves(desk):
     run = start(desk, UNTIL_TOLD)
 

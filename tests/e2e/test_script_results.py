@@ -56,6 +56,7 @@ with capture_output(lambda stream, data: None):
 """
 
 
+@pytest.mark.slow
 def test_all_output_is_shown_once(desk):
     (desk.folder / "small.py").write_text(SETUP + PRINTS)
     end = desk.run("run", *AGENTS, "small.py")
@@ -81,6 +82,7 @@ def test_a_crash_and_a_redirection_keep_their_output(desk):
     assert (desk.folder / "own.log").read_text() == "redirected\n"
 
 
+@pytest.mark.slow
 def test_a_schedule_by_a_loop_index_survives_a_failure(desk):
     (desk.folder / "small.py").write_text(SETUP + COUNTS)
     end = desk.run("run", *AGENTS, "small.py")
@@ -89,7 +91,7 @@ def test_a_schedule_by_a_loop_index_survives_a_failure(desk):
     assert end.err.count("moved by 1.2000") == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_joined_agent_starts_its_script_again_too(desk):
     (desk.folder / "small.py").write_text(SETUP + COUNTS)
     run = desk.start("run", *AGENTS, "--set", "agents.remote=1", "small.py")

@@ -21,6 +21,7 @@ def ask(url, path, body=None):
         return json.load(response)
 
 
+@pytest.mark.slow
 def test_a_run_answers_with_newer_weights_as_soon_as_it_has_them(desk, monkeypatch):
     def train(*words):
         done = CliRunner().invoke(app, ["train", str(job), "--runs", str(desk.runs), *words])

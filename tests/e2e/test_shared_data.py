@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 
 from tests.support.private_network import TIMEOUT_S, private_network
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 CODE = """
 import coterie, numpy as np, torch

@@ -7,7 +7,7 @@ import torch
 
 from tests.support.slow_machine import LEAVES, RETURNS, slowed_run
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 SCRIPT = """
 import coterie, torch

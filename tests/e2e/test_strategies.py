@@ -171,6 +171,7 @@ def reports_of(real: GroupRun, name: str) -> list[RoundReport]:
 # -- synchronous strategies -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [*PEER_TO_PEER, *BY_SERVER])
 def test_four_processes_end_like_the_simulation(
     strategy: str, run: Run, agents: AgentGroup, monkeypatch: pytest.MonkeyPatch
@@ -181,6 +182,7 @@ def test_four_processes_end_like_the_simulation(
     assert float(change_N.abs().max()) > 1e-3, "nothing was learned"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", SYNCHRONOUS)
 def test_members_end_with_the_same_bits_exactly_if_there_is_consensus(
     strategy: str, run: Run
@@ -197,6 +199,7 @@ def test_members_end_with_the_same_bits_exactly_if_there_is_consensus(
         assert 0 < spread < 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", SYNCHRONOUS)
 def test_members_report_who_contributed_to_each_round(strategy: str, run: Run) -> None:
     """Short rounds are reported together; the contributors may differ from one to the next."""
@@ -241,6 +244,7 @@ def test_a_single_member_that_pushes_ends_like_the_simulation(
     assert_same(run(strategy, members).snapshots, simulated)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ASYNCHRONOUS)
 def test_each_push_counts_once_and_is_reported_by_its_member(strategy: str, run: Run) -> None:
     real = run(strategy)

@@ -71,6 +71,7 @@ def test_plain_torch_loads_the_weights_of_a_checkpoint(until_accurate: Any) -> N
     assert float(right.float().mean()) == pytest.approx(until_accurate.answer["metrics"]["hits"])
 
 
+@pytest.mark.slow
 def test_two_agents_with_all_reduce_equal_one_device(desk: Any) -> None:
     runs = []
     for agents in (1, 2):
@@ -130,6 +131,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 def test_python_trains_importable_functions_on_two_agents(desk: Any) -> None:
     (desk.folder / "script.py").write_text(SCRIPT)
     finished = desk.finish(desk.python("script.py"))

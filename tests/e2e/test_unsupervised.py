@@ -17,7 +17,7 @@ def through_4():
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_an_autoencoder_is_trained_in_a_pipeline_and_audited(desk: Any) -> None:
     (desk.folder / "nets.py").write_text(NET)
     job = desk.job(

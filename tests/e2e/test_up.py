@@ -14,6 +14,7 @@ from coterie.runs.log.audit import audit
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.slow
 def test_another_machine_joins_and_runs_code_only_if_allowed(desk: Any) -> None:
     elsewhere = desk.folder / "elsewhere"
     elsewhere.mkdir()

@@ -137,6 +137,7 @@ def best_per_s(where: World, strategy: str, members: Iterable[str]) -> float:
     return max(per_s(each, strategy, shares_for(each, LAYOUT, parse(strategy))) for each in worlds)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("still", "fixed_rounds")
 @pytest.mark.parametrize(("factor", "phase"), [(3.0, 0.1), (1 / 3, 0.6)])
 @pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(8)", "dylu(16)", "auto"])
@@ -175,6 +176,7 @@ def test_a_changed_quota_is_used_before_it_is_measured(
     assert believed["overhead_s"] == pytest.approx(now.device("a").overhead_s, rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("still")
 @pytest.mark.parametrize("strategy", ["all-reduce", "parameter-server()"])
 def test_running_rounds_finish_although_the_next_excludes_a_member(
@@ -186,6 +188,7 @@ def test_running_rounds_finish_although_the_next_excludes_a_member(
     assert [e for e in of(events, "committed") if e["time_s"] > left_s + 5.0]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("still")
 @pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(8)", "dylu(16)"])
 def test_plans_of_unsteady_machines_hardly_ever_change(strategy: str) -> None:
@@ -207,6 +210,7 @@ def test_timed_rounds_keep_their_speed_if_a_link_gets_ten_times_slower() -> None
     assert of(narrowed, "progress")[-1]["steps"] >= 0.98 * of(steady, "progress")[-1]["steps"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fixed_rounds")
 def test_a_link_that_gets_ten_times_slower_is_probed_again_and_changes_the_plan() -> None:
     events = play("auto", world(4e5), Fault("a", CHANGE_AT_S, kind="narrow", factor=10.0, peer="c"))
@@ -223,6 +227,7 @@ def test_a_link_that_gets_ten_times_slower_is_probed_again_and_changes_the_plan(
     assert rates["a", "b"] == rates["b", "c"] == pytest.approx(4e5, rel=0.05)
 
 
+@pytest.mark.slow
 def test_members_agree_after_local_steps_before_they_average_gradients(monkeypatch) -> None:
     monkeypatch.setattr("coterie.planner.cost.timed_rounds.MIN_LONG_RUN_STEPS", 0)
     # Timed rounds hide their exchanges, so only a routine measurement finds the faster links.

@@ -70,6 +70,7 @@ def test_a_newcomer_that_gets_no_work_gets_no_state() -> None:
     assert audit(outcome.events).is_exact
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "name"), [("all-reduce", "a"), ("local-sgd(2)", "b"), ("parameter-server", "a")]
 )

@@ -67,6 +67,7 @@ def test_an_exact_job_warns_once_of_a_gradient_hook(exact) -> None:
     assert sum("gradient hook" in each.get("text", "") for each in outcome.events) == exact
 
 
+@pytest.mark.slow
 def test_the_summary_names_the_plan_that_left_a_slow_agent_out() -> None:
     slowed = Fault("c", 3.0, None, "slow", 100.0)
     outcome = Simulation(job("auto", 30.0), setup(), world(), [slowed]).run(LIMIT_S)

@@ -72,6 +72,7 @@ def of(outcome: Any, kind: str) -> list[dict[str, Any]]:
     return [event for event in outcome.events if event["kind"] == kind]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "factor"), [("all-reduce", -1.0), ("all-reduce-int8", 30.0)])
 def test_a_member_with_garbage_is_excluded_with_a_reason(
     monkeypatch: pytest.MonkeyPatch, strategy: str, factor: float
@@ -99,6 +100,7 @@ def test_a_member_of_the_wrong_scale_has_less_weight_until_it_recovers(
     assert simulation.coordinator.run.planning.trust == {}
 
 
+@pytest.mark.slow
 def test_an_excluded_member_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
     spoil(monkeypatch, "c", 50.0, until_step=20)
     simulation, outcome = play("all-reduce", world(0.004, 0.006, 0.008, 0.01), until_s=90.0)
@@ -110,6 +112,7 @@ def test_an_excluded_member_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> N
     assert "c got another chance" in causes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "dylu(2)"])
 def test_healthy_members_of_any_share_keep_their_weight(strategy: str) -> None:
     _, outcome = play(strategy, world(0.002, 0.01, 0.05, 0.08), agents={"use_all": True})

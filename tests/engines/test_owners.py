@@ -155,6 +155,7 @@ def steps_of(outcome: SimulationResult) -> list[list[int]]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "place", "balance", "optimizer", "within"),
     [
@@ -190,6 +191,7 @@ def plain(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.SGD(parameters, lr=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("place", "road"), [(OWNED, ""), ("auto", 'road="star"')])
 def test_single_local_steps_equal_gradients_for_trunk_and_heads(place: Any, road: str) -> None:
     """Although a member's batch has only its own tasks, and owners average their heads."""
@@ -199,6 +201,7 @@ def test_single_local_steps_equal_gradients_for_trunk_and_heads(place: Any, road
     assert torch.allclose(*found, rtol=0, atol=within)
 
 
+@pytest.mark.slow
 def test_heads_that_a_strategy_shares_or_omits_give_the_same_result() -> None:
     for place in (OWNED, "auto"):
         found = [vectors(played(place, s))[0] for s in (PRIVATE, "all-reduce")]
@@ -217,6 +220,7 @@ def replayed(outcome: SimulationResult) -> Tensor:
     return learner.vector()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("at_s", "back_after_s"), [(1.62, 0.3), (1.95, None), (2.413, 0.3)])
 def test_committed_work_outlives_its_owner_and_others_learn_the_rest(
     at_s: float, back_after_s: float | None
@@ -251,6 +255,7 @@ STRATEGIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES.values(), ids=STRATEGIES)
 def test_any_strategy_learns_each_sample_once_and_ends_with_equal_heads(
     strategy: str,

@@ -38,6 +38,7 @@ def run(task: Any, faults: tuple[Fault, ...] = (), **keys: Any) -> SimulationRes
     return simulate(job, LearnerSetup(task, optimizer), world, faults)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [coterie.PPO, coterie.DQN])
 def test_steps_count_once_although_an_agent_is_killed(kind: Any) -> None:
     given = {"warmup": 32, "replay_batch": 8} if kind is coterie.DQN else {"passes": 2}

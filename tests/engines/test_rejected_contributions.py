@@ -64,6 +64,7 @@ def break_down(monkeypatch: pytest.MonkeyPatch, who: str, num_rounds: int) -> li
     return broken
 
 
+@pytest.mark.slow
 @every_sentence
 def test_a_round_continues_without_non_finite_contributions(
     played: Play, monkeypatch: pytest.MonkeyPatch, strategy: str
@@ -81,6 +82,7 @@ def test_a_round_continues_without_non_finite_contributions(
     assert set(run.run.membership.group.members) == {"a", "b", "c"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -165,6 +167,7 @@ FORGERIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["parameter-server()", "asynchronous(2)"])
 @pytest.mark.parametrize("forge", FORGERIES.values(), ids=FORGERIES)
 def test_a_forged_packet_is_reported_and_the_run_goes_on(

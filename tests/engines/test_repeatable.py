@@ -97,6 +97,7 @@ def equal(first: dict[str, torch.Tensor], second: dict[str, torch.Tensor]) -> bo
     return all(torch.equal(value, second[name]) for name, value in first.items())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_machines_of_other_speeds_end_with_the_same_bits(strategy: str) -> None:
     made = job(strategy=strategy)
@@ -116,6 +117,7 @@ def test_shares_follow_the_given_speeds() -> None:
     assert not equal(quick, undisturbed("local-sgd(2)"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "number"), [("all-reduce", 2), ("all-reduce-int8", 11), ("diloco-int8(2)", 5)]
 )

@@ -94,6 +94,7 @@ def assert_equal(first: SimulationResult, second: SimulationResult) -> None:
     assert [name for name in mine if not torch.equal(mine[name], theirs[name])] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "num_steps"), [*zip(EXACT, cycle([8.0, 12.0]))])
 def test_a_resumed_run_equals_the_uninterrupted_one(strategy: str, num_steps: float) -> None:
     long, short = ({"epochs": 3.0}, {"steps": num_steps})
@@ -103,6 +104,7 @@ def test_a_resumed_run_equals_the_uninterrupted_one(strategy: str, num_steps: fl
     assert_equal(undisturbed, played(job(strategy, long, deterministic=True), point=point))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce-int8", *OVERLAPPING])
 def test_every_checkpoint_leads_to_the_same_result(
     strategy: str, monkeypatch: pytest.MonkeyPatch
@@ -139,6 +141,7 @@ def test_each_member_has_its_own_dropout() -> None:
     assert not any(torch.equal(draws[0], other) for other in draws[1:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "names"), [("all-reduce-int8", "a"), ("streaming-diloco(4, 2)", "abcd")]
 )

@@ -91,7 +91,7 @@ def test_a_slow_agent_holds_nobody_up(slow):
 @pytest.mark.parametrize(
     "fault", [Fault("a", 3.0, 1.0), Fault("b", 8.5), Fault("", 3.0, 0.5, "coordinator")]
 )
-@pytest.mark.long
+@pytest.mark.slow
 def test_rollouts_and_evaluations_survive_a_loss(make, fault):
     result = run(make(), [fault])
     assert result.summary["metrics"]["episodes"] == 6
@@ -108,7 +108,7 @@ def test_no_steps_are_collected_while_a_target_is_being_confirmed():
 
 
 @pytest.mark.parametrize("make", [ppo, dqn])
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_delivered_weights_reproduce_the_return_that_ended_the_run(make):
     result = run(make(), until={"return": 9, "epochs": 20})
     metrics = result.summary["metrics"]
@@ -120,7 +120,7 @@ def test_the_delivered_weights_reproduce_the_return_that_ended_the_run(make):
 
 @pytest.mark.parametrize("make", [ppo, dqn])
 @pytest.mark.parametrize("change", ["kill", "slow", "resume"])
-@pytest.mark.long
+@pytest.mark.slow
 def test_another_trainer_goes_on_to_reach_the_target(make, change):
     until = {"return": 9, "epochs": 20}
     if change == "resume":  # with fewer agents, and without the trainer
@@ -148,7 +148,7 @@ def test_untrusted_agents_do_not_evaluate():
     assert evaluators(run(ppo(), until={"steps": 1}, own=["b"])) == "b"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_long_episodes_are_evaluated_before_a_time_limit():
     task = coterie.PPO(partial(Counted, 110), num_environments=3, deterministic=True, **FEW_UPDATES)
     result = run(task, until={"minutes": 0.5})
@@ -164,6 +164,7 @@ def test_a_time_limit_ends_a_rollout():
     assert result.checkpoints
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_s", [2.1, 9.0], ids=["rollout", "evaluation"])
 def test_an_interrupted_run_stops_soon_and_resumes(at_s):
     first = simulation(coterie.PPO(partial(Counted, 100), **FEW_UPDATES))
@@ -208,7 +209,7 @@ def test_large_rollouts_are_trained_on_where_they_are(monkeypatch):
         (ppo, {"cut_off": (("b", "c"),)}),
     ],
 )
-@pytest.mark.long
+@pytest.mark.slow
 def test_every_algorithm_and_strategy_trains_and_evaluates(make, options):
     result = run(make(), [Fault("c", 1.0, kind="slow", factor=1.7)], **options)
     assert result.summary["metrics"]["episodes"] >= 4

@@ -84,6 +84,7 @@ def test_every_recipe_is_tested() -> None:
     assert all(text.partition("(")[0] == name for name, text in NAMED.items())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_it_trains_on_each_sample_once_while_a_member_dies_and_returns(
     played: Play, strategy: str
@@ -106,6 +107,7 @@ def test_it_trains_on_each_sample_once_while_a_member_dies_and_returns(
         assert all_equal(run.agreed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     ["power-sgd(1)", "asynchronous(2)", "decoupled-diloco(4, 2)", "noloco(2)", WRITTEN[2]],
@@ -148,6 +150,7 @@ def as_faults(member: str, given_waits: list[tuple[float, float | None]]) -> lis
     return faults
 
 
+@pytest.mark.slow
 @settings(max_examples=20)
 @given(st.sampled_from(SURVIVORS), waits, waits, st.sampled_from("abc"), st.booleans())
 def test_nothing_is_lost_or_repeated_while_one_healthy_member_lives(
@@ -178,6 +181,7 @@ def test_too_few_members_for_the_strategy_end_the_run_with_a_reason(
     assert "has 1. Start more agents, or choose another strategy" in error["text"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_s", [2.29 + 0.008 * step for step in range(8)])
 def test_a_death_at_any_time_of_a_server_round_is_recovered(played: Play, at_s: float) -> None:
     """Some of them after the server has closed the round, but before a member has received it."""

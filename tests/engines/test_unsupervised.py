@@ -153,6 +153,7 @@ def test_clusters_are_refused_in_a_pipeline() -> None:
         learner.criterion  # noqa: B018
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "optimizer"),
     [

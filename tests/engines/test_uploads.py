@@ -187,6 +187,7 @@ def test_frozen_weights_are_uploaded_at_most_once(tmp_path, local):
     assert max(run.sent_bytes.values()) < MODEL_BYTES * (0.15 if local else 0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_bytes", [0, 30_000, 140_000])
 @pytest.mark.parametrize("name", "ac")
 def test_the_others_finish_the_save_of_a_dead_agent(copied, name, after_bytes):

@@ -162,6 +162,7 @@ def assert_refused(finished: Any, texts: tuple[str, ...], own_line: str = "") ->
     assert [words for words in texts if words not in message] == [], message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", CASES)
 def test_bad_input_is_refused_with_one_line_of_ours(
     what: str, refusals: dict[str, Future[Any]]
@@ -170,6 +171,7 @@ def test_bad_input_is_refused_with_one_line_of_ours(
     assert_refused(refusals[what].result(), CASES[what][1], own_line)
 
 
+@pytest.mark.slow
 def test_a_refused_run_leaves_no_process_and_no_folder(
     refusals: dict[str, Future[Any]], shared_desk: Any
 ) -> None:
@@ -179,6 +181,7 @@ def test_a_refused_run_leaves_no_process_and_no_folder(
     assert not list(shared_desk.runs.glob("small*"))
 
 
+@pytest.mark.slow
 def test_a_port_that_is_taken_is_named(desk: Any) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -195,6 +198,7 @@ def run(shared_desk: Any) -> Path:
 
 
 class TestCheckpoints:
+    @pytest.mark.slow
     def test_a_damaged_one_is_refused_and_an_older_good_one_is_named(
         self, run: Path, shared_desk: Any
     ) -> None:
@@ -210,6 +214,7 @@ class TestCheckpoints:
         assert_refused(finished, (str(weights), "damaged", f"--resume-from {older}"))
         assert (run / "job.yaml").read_text() == before
 
+    @pytest.mark.slow
     def test_a_run_resumes_from_the_one_before_a_damaged_one_with_a_warning(
         self, run: Path, shared_desk: Any
     ) -> None:
@@ -235,6 +240,7 @@ class TestCheckpoints:
             assert resumed["kind"] == "stopped"
             assert finished.answer["steps"] == 110
 
+    @pytest.mark.slow
     def test_one_of_another_model_is_refused_and_its_run_is_not_changed(
         self, run: Path, shared_desk: Any
     ) -> None:
@@ -249,6 +255,7 @@ class TestCheckpoints:
         assert (run / "latest").exists()
 
 
+@pytest.mark.slow
 def test_a_non_finite_loss_ends_the_run_and_keeps_the_last_checkpoint(desk: Any) -> None:
     (desk.folder / "broken.py").write_text(BROKEN)
     keys = {"until": {"minutes": 5}, "checkpoint_every_s": 0.1}
@@ -269,6 +276,7 @@ def test_a_non_finite_loss_ends_the_run_and_keeps_the_last_checkpoint(desk: Any)
     assert not desk.await_empty()
 
 
+@pytest.mark.slow
 def test_an_exception_that_repeats_ends_the_run_with_its_traceback(desk: Any) -> None:
     (desk.folder / "broken.py").write_text(BROKEN)
     keys = {"until": {"minutes": 5}, "agents": {"local": 2, "use_all": True}}
@@ -305,6 +313,7 @@ def tiny_disk(tmp_path: Path) -> Iterator[Callable[[int], Path]]:
         subprocess.run(["umount", "-l", str(disk)], check=True)
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_reported_and_keeps_earlier_checkpoints(
     desk: Any, tiny_disk: Callable[[int], Path]
 ) -> None:
@@ -362,6 +371,7 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
+@pytest.mark.slow
 def test_only_agents_with_the_key_are_admitted(desk: Any) -> None:
     endpoint = f"127.0.0.1:{free_port()}"
     job = desk.job(agents={"local": 1, "remote": 1}, listen=endpoint)

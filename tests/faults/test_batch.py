@@ -37,6 +37,7 @@ def test_an_empty_machine_finishes_the_job_of_a_killed_writer(hosts):
     assert read_rows(desk.folder / "out.jsonl") == expected(2000)
 
 
+@pytest.mark.slow
 def test_a_row_that_kills_its_process_is_named(desk):
     jobs.write_project(desk.folder, 100, {40: jobs.FATAL})
     finished = desk.finish(desk.start(*WORDS, "--agents", 1, "--max-errors", 1))
@@ -44,6 +45,7 @@ def test_a_row_that_kills_its_process_is_named(desk):
     assert [row["id"] for row in read_rows(desk.folder / "out.jsonl") if row["error"]] == ["行40"]
 
 
+@pytest.mark.slow
 def test_a_queued_job_moves_to_another_machine_with_its_submitted_code(hosts):
     desk, laptop = hosts
     site = PausedPool(desk, laptop)
@@ -57,6 +59,7 @@ def test_a_queued_job_moves_to_another_machine_with_its_submitted_code(hosts):
     assert read_rows(desk.folder / "out.jsonl") == expected(2000)
 
 
+@pytest.mark.slow
 def test_queued_commands_wait_for_their_model_and_give_the_direct_results(hosts):
     desk, laptop = hosts
     rows = (f"{n},{'ab'[n % 2]},{'high' if n > 90 else 'low'}" for n in range(200))

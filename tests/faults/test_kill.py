@@ -26,6 +26,7 @@ def mounted():
 """
 
 
+@pytest.mark.slow
 def test_when_the_command_is_killed_its_processes_save_the_state_and_end(
     desk: Any,
 ) -> None:
@@ -41,6 +42,7 @@ def test_when_the_command_is_killed_its_processes_save_the_state_and_end(
     assert "checkpoint" in kinds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_processes", [2, 4], ids=["coordinator", "agents"])
 def test_when_the_command_is_killed_at_its_start_its_processes_end(
     num_processes: int, desk: Any
@@ -54,7 +56,7 @@ def test_when_the_command_is_killed_at_its_start_its_processes_end(
     assert not desk.await_empty()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_coordinator_that_keeps_dying_ends_the_run_and_keeps_its_checkpoints(
     desk: Any,
 ) -> None:
@@ -80,7 +82,7 @@ def test_a_coordinator_that_keeps_dying_ends_the_run_and_keeps_its_checkpoints(
     assert resumed.answer["samples_lost"] == resumed.answer["samples_repeated"] == 0
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_continues_by_itself_when_all_members_die(desk: Any) -> None:
     """First from its start, then from a checkpoint, with a remote agent that was cut off."""
     job = desk.job(
@@ -128,6 +130,7 @@ def test_a_run_continues_by_itself_when_all_members_die(desk: Any) -> None:
     assert not desk.await_empty()
 
 
+@pytest.mark.slow
 def test_a_refused_restart_keeps_the_checkpoints(desk: Any) -> None:
     """The disk with the data is gone when all members are dead."""
     with (desk.folder / "shop.py").open("a") as shop:

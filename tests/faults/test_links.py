@@ -90,6 +90,7 @@ def run(shared_desk: Any) -> Iterator[Run]:
         yield Run(shared_desk, bed)
 
 
+@pytest.mark.slow
 def test_a_member_that_is_cut_off_returns_with_its_link(run: Run) -> None:
     before = run.last
     run.bed.cut("bob")
@@ -102,6 +103,7 @@ def test_a_member_that_is_cut_off_returns_with_its_link(run: Run) -> None:
     run.assert_whole()
 
 
+@pytest.mark.slow
 def test_no_member_is_suspected_on_a_saturated_slow_link(run: Run) -> None:
     before = run.last
     for host in HOSTS:

@@ -24,6 +24,7 @@ TASK = {
 }
 
 
+@pytest.mark.slow
 def test_another_agent_trains_the_task_of_a_killed_owner(
     desk: Any,
 ) -> None:

@@ -102,7 +102,7 @@ def test_lost_nodes_return_by_themselves(desk: Any, cluster: RayBed, tmp_path: P
     assert audit(desk.events()).is_exact
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_long_job_uses_timed_rounds(desk: Any, cluster: RayBed) -> None:
     engine = {"kind": "ray", "address": cluster.address}
     job = write_long_job(desk.folder, agents={"join_timeout_s": 120.0}, engine=engine)

@@ -23,7 +23,7 @@ from tests.support.ray_guard import starts_ray
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.long,
+    pytest.mark.slow,
     starts_ray,
 ]
 PATIENCE_S = 400

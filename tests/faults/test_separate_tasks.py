@@ -19,7 +19,7 @@ TASK = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_tasks_survive_the_loss_of_agents_server_and_coordinator(
     desk: Any,
 ) -> None:

@@ -13,7 +13,7 @@ from tests.support.split_runs import await_event, check_undisturbed, kill_coordi
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_local_stages_that_python_started_resume_within_an_epoch(tmp_path):
     job, brake, starts = write_job(tmp_path, agents=2, checkpoint_every_s=1), tmp_path / "brake", []
 
@@ -33,7 +33,7 @@ def test_local_stages_that_python_started_resume_within_an_epoch(tmp_path):
     check_undisturbed(result.folder, job)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_joined_stage_returns_to_a_run_that_had_no_checkpoint(tmp_path):
     job = write_job(tmp_path, agents=1, checkpoint_every_s=1000)
     run, brake = tmp_path / "run", tmp_path / "brake"

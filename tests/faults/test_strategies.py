@@ -15,7 +15,7 @@ from coterie.machine.limits.resources import ROOT, cgroup_of
 from coterie.machine.limits.throttle import can_throttle
 from coterie.machine.processes.parent_process import is_alive
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 NAMES = ("agent-0", "agent-1", "agent-2", "agent-3")
 JOB: dict[str, Any] = {

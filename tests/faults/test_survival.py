@@ -140,6 +140,7 @@ def test_two_killed_at_once_return(run: Run) -> None:
     run.assert_whole()
 
 
+@pytest.mark.slow
 def test_all_but_one_killed_return(run: Run) -> None:
     before = run.last
     for name in NAMES[1:]:
@@ -162,6 +163,7 @@ def test_a_coordinator_that_is_killed_is_replaced_and_nothing_is_repeated(run: R
     assert [run.desk.agent(name).pid for name in NAMES] == pids
 
 
+@pytest.mark.slow
 def test_a_coordinator_and_an_agent_die_together(run: Run) -> None:
     before = run.last
     run.desk.agent("agent-1").send_signal(signal.SIGKILL)
@@ -223,6 +225,7 @@ def test_garbage_and_unknown_messages_are_ignored(run: Run) -> None:
     run.assert_whole()
 
 
+@pytest.mark.slow
 def test_after_a_power_failure_the_run_resumes_from_disk(run: Run) -> None:
     saved = run.await_first(lambda event: event["kind"] == "checkpoint", -1)
     victims = [process for process in run.desk.processes() if process.pid != run.process.pid]

@@ -76,6 +76,7 @@ def test_the_owner_and_a_guest_reproduce_the_printed_score(owners):
     assert "constant prediction" in result.summary["baseline"][0]["warning"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [{}, {"label": "amount", "classes": None, "label_std": 500}])
 def test_metrics_that_are_not_means_cover_the_rows_of_unequal_guests(task):
     delivered.write_rows(task.get("label", "answer"), "age", "city", "note")
@@ -97,6 +98,7 @@ def test_impossible_means_are_refused(payload):
         check_table_means(table_job("a").task, payload)
 
 
+@pytest.mark.slow
 def test_a_resumed_run_hands_out_the_best_weights_from_before():
     job = table_job(["ann"], {"test": "held.csv"}, best="test_loss")
     first, _ = real_federation(job, {"ann": FILES})
@@ -192,6 +194,7 @@ def test_a_guest_evaluates_on_request_only_if_it_has_agreed_to(terms):
         SmallFederation(**terms).link.guests["guest-0"].answer(Evaluate())
 
 
+@pytest.mark.slow
 def test_private_scores_are_noisy_and_charged_within_the_budget(monkeypatch):
     from coterie.federation import private_scores
 

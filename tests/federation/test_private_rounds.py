@@ -91,6 +91,7 @@ def test_the_secure_mean_is_that_of_those_who_stayed(phase):
     torch.testing.assert_close(federation.values_after(1), plain.values_after(1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("phase", range(1, 5))
 def test_garbage_in_any_phase_neither_spoils_nor_stalls_secure_rounds(phase):
     federation = SmallFederation(data=data_of("abcde"), privacy=SECURE)

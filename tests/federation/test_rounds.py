@@ -43,6 +43,7 @@ def test_updates_are_kept_until_the_quorum_is_there():
     assert len(run.play()[0].guests) == 5
 
 
+@pytest.mark.slow
 def test_a_thousand_guests_take_part():
     run = SmallFederation(data=dict.fromkeys(map(str, range(1000)), samples(2)))
     assert len(run.play()[0].guests) == 1000

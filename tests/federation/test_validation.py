@@ -13,6 +13,7 @@ from tests.support.federations import SmallFederation, samples
 SIX = {f"guest-{number}": samples(8, number) for number in range(6)}  # Krum needs five
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", get_args(Rule))
 def test_each_of_16_bad_replies_costs_its_own_update_and_nothing_else(rule):
     without = SmallFederation(data=SIX, rule=rule)

@@ -24,6 +24,7 @@ print(json.dumps([*found, inherited.split(), "torch" in sys.modules]))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_rocm_counts_and_only_one_child_imports_torch(gpu, desk):
     gpu.configure(mib="100 1000 2000", rocm=True)
@@ -52,7 +53,7 @@ def test_a_plan_gives_each_agent_the_memory_of_its_own_card(gpu):
 
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    "old", ["0", *(pytest.param(n, marks=pytest.mark.long) for n in ("1", "0 1"))]
+    "old", ["0", *(pytest.param(n, marks=pytest.mark.slow) for n in ("1", "0 1"))]
 )
 def test_training_leaves_out_the_cards_without_kernels(gpu, desk, old):
     gpu.configure(mib="1000 1000", old=old)

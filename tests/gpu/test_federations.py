@@ -19,6 +19,7 @@ federation: {guests: 2, scored_by: guests}
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "--set privacy.epsilon=8 --set privacy.unit=record"])
 @pytest.mark.parametrize("data", ["rows.csv", "chats.jsonl"])
 def test_guests_send_scores(gpu, data, options):

@@ -23,8 +23,6 @@ from tests.support.llm.generation import GREEDY, run_together, tiny, with_lora, 
 from tests.support.llm.generation_paths import EXPERTS, JAMBA, LOCAL, family, random_tokens, respond
 from tests.support.llm.split_generation import _small as _small
 
-LONG = pytest.mark.long
-
 
 def on_gpu(model, **options):
     options = EngineOptions(**{"max_batch_tokens": 23} | options)
@@ -35,6 +33,7 @@ def tokens_of(responses):
     return [[output.token for output in outputs] for outputs in responses]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"top_k": 50, "top_p": 0.9, "repetition_penalty": 1.1}])
 def test_decoding_32_sequences_costs_no_more_than_in_transformers(gpu, options):
     model = tiny_llama.llama(vocab_size=152_000, hidden_size=32, num_hidden_layers=28).cuda()
@@ -69,6 +68,7 @@ def test_a_long_prompt_needs_fused_kernels_and_little_memory(gpu, major):
     assert counts.peak_bytes < 6 * device_attention.TILE_TOKENS * size + (2 << 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "path"),
     [
@@ -118,6 +118,7 @@ def test_a_prompt_is_scored_as_on_the_cpu(gpu, kind):
             assert dict(one.top) == pytest.approx(dict(other.top), abs=1e-3)
 
 
+@pytest.mark.slow
 def test_a_constrained_response_is_the_same_alone_together_and_after_a_replay(gpu):
     tokenizer = byte_level_tokenizer()
     engine = Engine(constraints.padded_model(tokenizer).cuda(), tokenizer)
@@ -130,7 +131,7 @@ def test_a_constrained_response_is_the_same_alone_together_and_after_a_replay(gp
             assert tuple(rest) == tokens[num:]
 
 
-@pytest.mark.parametrize("kind", ["llama", pytest.param("gemma2", marks=LONG)])
+@pytest.mark.parametrize("kind", ["llama", pytest.param("gemma2", marks=pytest.mark.slow)])
 def test_each_adapter_responds_as_on_the_cpu(gpu, tmp_path, monkeypatch, kind):
     monkeypatch.setenv("COTERIE_PRECISION", "float32")
     root = adapters.save_all(tmp_path, kind)
@@ -168,7 +169,11 @@ def test_adapters_share_passes_in_16_bits(gpu, tmp_path, major, dtype):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[LONG] * (n > 0)) for n, name in enumerate(VISION_MODELS)]
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.slow] * (n > 0))
+        for n, name in enumerate(VISION_MODELS)
+    ],
 )
 def test_a_response_to_an_image_is_that_of_the_cpu(gpu, tmp_path, name):
     if name == "mistral3":
@@ -189,7 +194,7 @@ def test_a_response_to_an_image_is_that_of_the_cpu(gpu, tmp_path, name):
     assert found == [pytest.approx(each, abs=1e-3) for each in expected]
 
 
-@pytest.mark.parametrize("kind", ["llama", pytest.param("gemma2", marks=LONG)])
+@pytest.mark.parametrize("kind", ["llama", pytest.param("gemma2", marks=pytest.mark.slow)])
 def test_a_split_model_samples_as_a_whole_one_after_losing_its_last_stage(
     gpu, tmp_path, monkeypatch, kind
 ):
@@ -209,7 +214,7 @@ def test_a_split_model_samples_as_a_whole_one_after_losing_its_last_stage(
     assert [o.logprob for o in found] == pytest.approx([o.logprob for o in expected], abs=1e-3)
 
 
-@LONG
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3.5", "deepseek-v3"])
 def test_current_families_run_in_lockstep(gpu, name):
     reference = family(name)

@@ -18,7 +18,6 @@ from coterie.serving.loading.open import open_model
 from tests.support import served_run
 from tests.support.http_server import serving
 
-long = pytest.mark.long
 EXAMPLES = Path(__file__).parents[2] / "examples"
 JOBS = {
     "01_digits/job.yaml": [],
@@ -40,7 +39,7 @@ def on_gpu(gpu):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[] if name < "06" else [long]) for name in JOBS]
+    "name", [pytest.param(name, marks=[] if name < "06" else [pytest.mark.slow]) for name in JOBS]
 )
 def test_a_job_trains(on_gpu, name, tmp_path):
     job = coterie.load_job(EXAMPLES / name, ["agents=1", "until={steps: 3}", *JOBS[name]])
@@ -48,7 +47,7 @@ def test_a_job_trains(on_gpu, name, tmp_path):
     assert result.exit_code == 0, result.summary.get("error")
 
 
-@long
+@pytest.mark.slow
 def test_a_federation_trains(on_gpu, tmp_path):
     job = EXAMPLES / "19_federated/job.yaml"
     words = ["federate", str(job), "--simulate", "--set=until.rounds=2", f"--runs={tmp_path}"]
@@ -67,6 +66,7 @@ def test_a_server_predicts(on_gpu, tmp_path):
         assert served_run.infer(f"http://127.0.0.1:{port}") == [2, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_one_join_offers_both_gpus_and_they_learn_what_the_cpu_learns(gpu, desk, monkeypatch):
     gpu.configure(mib="512 512", log=desk.folder / "counts")
@@ -87,6 +87,7 @@ def test_one_join_offers_both_gpus_and_they_learn_what_the_cpu_learns(gpu, desk,
     torch.testing.assert_close(*states)
 
 
+@pytest.mark.slow
 def test_the_self_test_tells_right_language_models_from_wrong_ones(gpu, tmp_path, monkeypatch):
     for name, value in {"WIDTH": 32, "NUM_BLOCKS": 1, "NEW_TOKENS": 3, "NUM_STEPS": 2}.items():
         monkeypatch.setattr(runs, name, value)
@@ -106,7 +107,7 @@ def test_the_self_test_tells_right_language_models_from_wrong_ones(gpu, tmp_path
     assert not checks["generation"]()[0]
 
 
-@long
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_whole_self_test_passes(gpu, desk):
     gpu.configure(mib="4096 4096", major=7)

@@ -5,7 +5,7 @@ import json
 import pytest
 import tiny_llama
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 @pytest.fixture

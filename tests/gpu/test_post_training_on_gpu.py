@@ -58,7 +58,8 @@ def plain_loss(root, objective, tolerance):
     return {"dpo": plain.dpo_loss(other), "grpo": grpo, "distillation": distillation}[objective]
 
 
-@pytest.mark.parametrize("major", [AMPERE, pytest.param(TURING, marks=pytest.mark.long)])
+@pytest.mark.slow
+@pytest.mark.parametrize("major", [AMPERE, TURING])
 @pytest.mark.parametrize("objective", OBJECTIVES)
 def test_a_gpu_learns_what_the_cpu_learns_from_the_same_samples(
     gpu,

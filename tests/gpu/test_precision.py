@@ -88,6 +88,7 @@ def stages_on_gpu(monkeypatch):
     return threads.use_threads(monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("major", "dtype"), CARDS)
 def test_a_resumed_run_learns_what_the_cpu_learns_and_opens_as_it_was_tuned(
     gpu, root, on_cpu, overflowing, major, dtype
@@ -103,6 +104,7 @@ def test_a_resumed_run_learns_what_the_cpu_learns_and_opens_as_it_was_tuned(
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("major", TOLERANCES)
 def test_a_split_run_learns_what_the_cpu_learns(
     gpu, root, on_cpu, overflowing, stages_on_gpu, major
@@ -146,6 +148,7 @@ def test_a_model_that_overflows_float16_stops_with_a_remedy_that_works(gpu, root
     assert CliRunner().invoke(app, command).exit_code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("major", "dtype"), CARDS)
 def test_a_pretrained_model_has_the_same_precision_whole_and_split(
     gpu, tmp_path, monkeypatch, major, dtype
@@ -172,6 +175,7 @@ def test_a_pretrained_model_has_the_same_precision_whole_and_split(
         assert found[0].logprob == pytest.approx(expected[0].logprob, abs=0.05)
 
 
+@pytest.mark.slow
 def test_the_gpu_that_holds_a_model_once_can_chat_with_its_run_and_evaluate_it(gpu, tmp_path):
     sizes = {"hidden_size": 256, "intermediate_size": 2048, "num_hidden_layers": 4}
     size_mib = tiny_llama.save_llama(tmp_path / "base", **sizes)

@@ -85,6 +85,7 @@ def test_a_poor_kernel_is_not_used(kernels, monkeypatch, fault):
     assert multiplied(round_matrix(torch.randn(32, 64), 4)).matrices[0].kernel is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bits", "width", "has_kernel"), [(4, 128, 1), (4, 96, 0), (8, 128, 0)])
 def test_runs_in_nf4_use_bitsandbytes(kernels, monkeypatch, bits, width, has_kernel):
     monkeypatch.setattr("coterie.llm.quantization.frozen.GPU_SLICE_VALUES", 16 * width)
@@ -101,6 +102,7 @@ def test_checkpoints_in_nf4_use_bitsandbytes(kernels, kind):
     assert bool(multiplied(matrix).matrices[0].kernel) == (kind == "nf4")
 
 
+@pytest.mark.slow
 def test_a_gpu_generates_with_the_values_of_a_cpu(kernels, tmp_path):
     sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 1}
     tiny_llama.save_llama(tmp_path, **sizes, tie_word_embeddings=True)
@@ -114,6 +116,7 @@ def test_a_gpu_generates_with_the_values_of_a_cpu(kernels, tmp_path):
         assert weight.dense().cpu().equal(on_cpu.get_parameter(name).dense().to(weight.dtype))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("card", "stored", "remedy"),
     [

@@ -10,7 +10,7 @@ from coterie.launch.self_test.setup import SMALL_MODEL
 from coterie.llm.quantization import gpu_kernels
 from tests.support.emulated_cuda import CARDS
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

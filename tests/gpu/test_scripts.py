@@ -31,14 +31,13 @@ class GpuRuns(unchanged_runs.UnchangedRuns):
         return super()._fork(log, *words, CUDA_VISIBLE_DEVICES=gpu, **variables)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "options", "flags", "tolerance"),
     [
         pytest.param("own_loop.py", {}, ["--exact"], FLOAT16, id="own loop"),
         pytest.param("with_ddp.py", {}, REAL, EXACT, id="real ranks"),
-        pytest.param(
-            "with_ddp.py", {}, [*SHARED, "--exact"], EXACT, id="device_ids", marks=pytest.mark.long
-        ),
+        pytest.param("with_ddp.py", {}, [*SHARED, "--exact"], EXACT, id="device_ids"),
         pytest.param("with_ddp.py", {"on_cpu": True}, [*SHARED, "--exact"], EXACT, id="own choice"),
         pytest.param("with_trainer.py", {}, ["--exact"], FLOAT16, id="Trainer"),
         pytest.param("with_accelerate.py", {}, ["--exact"], BFLOAT16, id="Accelerate"),

@@ -78,6 +78,7 @@ def test_a_language_model_notices_that_its_gpu_has_failed(gpu, tmp_path):
         assert ask(f"{url}/readyz")[0] == 503
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_server_replaces_the_process_whose_gpu_has_failed(gpu, desk, run):
     gpu.configure(mib="1024 1024")

@@ -9,7 +9,7 @@ from tests.support.llm.generation import run_together, tiny, words
 from tests.support.llm.speculation import _free_drafts as _free_drafts
 
 
-@pytest.mark.parametrize("kind", ["gemma3_text", pytest.param("bloom", marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", ["gemma3_text", pytest.param("bloom", marks=pytest.mark.slow)])
 def test_responses_and_their_cached_prefixes_stay_the_same(gpu, monkeypatch, kind):
     speculation.check_conversations(monkeypatch, tiny(kind).cuda())
 

@@ -92,6 +92,7 @@ def assert_trimmed(sizes, counts, own=("text_groups", "table_features", "host_co
     assert not [place for place in counts.places if any(name in place for name in own)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_samples", [None, 3])
 def test_a_step_computes_the_padding_that_it_reports(gpu, trained, passes, max_samples):
     learner = learner_of(trained[0])
@@ -149,6 +150,7 @@ def test_a_served_and_a_loaded_model_give_the_outputs_of_the_cpu(gpu, trained, p
         torch.testing.assert_close(each.cpu(), expected, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["predict", "evaluate"])
 def test_a_file_is_predicted_in_batches_of_similar_length(gpu, trained, passes, command):
     name, table = trained

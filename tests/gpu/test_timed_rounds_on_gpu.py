@@ -58,7 +58,7 @@ def test_cpus_and_gpus_keep_identical_global_parameters(gpu, monkeypatch, strate
     assert torch.equal(members[0].global_params(), members[1].global_params())
 
 
-@pytest.mark.parametrize("num", [4, pytest.param(16, marks=pytest.mark.long)])
+@pytest.mark.parametrize("num", [4, pytest.param(16, marks=pytest.mark.slow)])
 def test_only_packets_cross_to_the_host_and_the_work_does_not_grow_with_the_group(gpu, num):
     members = members_on(["cuda"] + ["cpu"] * (num - 1), width=64, depth=40)
     run_round(members, 0)
@@ -115,7 +115,7 @@ def test_an_exchange_that_runs_out_of_memory_continues_on_the_cpu(gpu, monkeypat
     assert torch.equal(members[0].global_params(), expected[0].global_params())
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_agents_on_gpus_save_evaluate_and_admit_a_newcomer(gpu):
     given = timed_rounds.timed_job(strategy=INT4, until={"epochs": 2}, checkpoint_every_s=2.0)
     expected, result = (

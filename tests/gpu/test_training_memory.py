@@ -53,7 +53,7 @@ def _without_compiler():
 
 
 def in_ci(names, *quick):
-    return [pytest.param(each, marks=[] if each in quick else [pytest.mark.long]) for each in names]
+    return [pytest.param(each, marks=[] if each in quick else [pytest.mark.slow]) for each in names]
 
 
 def allocated_bytes():
@@ -90,6 +90,7 @@ class MetaPeak(TorchDispatchMode):
         return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trains_head", [False, True])
 def test_the_logits_of_32000_tokens_take_less_than_a_gigabyte(trains_head, monkeypatch):
     sizes = {"vocab_size": 152_000, "hidden_size": 8, "num_hidden_layers": 1, "head_dim": 8}
@@ -179,6 +180,7 @@ STAGES = {  # sizes, shard, bits or None for full training, and how it runs
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", in_ci(STAGES, "4-bits", "first-full"))
 def test_a_stage_takes_the_predicted_memory(gpu, tmp_path, shape):
     sizes, place, bits, mode = STAGES[shape]
@@ -214,6 +216,7 @@ def leave_free(gpu, mib):
     gpu.configure(mib=allocated_bytes() // MIB + 1 + mib)
 
 
+@pytest.mark.slow
 def test_fine_tuning_repeats_a_step_with_less_memory_until_one_example_is_too_long(gpu, tmp_path):
     learner = fine_tuner(tmp_path, DEEP, 128, precision="float32")
     task, remarks, indices = learner.task, Remarks(learner), range(8)
@@ -292,6 +295,7 @@ def smallest_card_mib(folder, length):
     return next(filter(fits, range(1, 1024)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", in_ci(["deep", "wordy"], "deep"))
 def test_finetune_runs_as_planned_on_the_smallest_card(gpu, tmp_path, monkeypatch, shape):
     monkeypatch.chdir(tmp_path)
@@ -312,7 +316,7 @@ def test_finetune_runs_as_planned_on_the_smallest_card(gpu, tmp_path, monkeypatc
     assert stage["peak_bytes"] == pytest.approx(counts.peak_bytes, rel=0.15)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_in_4_bits_opens_in_4_bits(gpu, tmp_path):
     mib = tiny_llama.save_llama(tmp_path / "base", **WIDE | {"num_hidden_layers": 2})
     spec = LanguageModelSpec(model="base", train="none", bits=4)

@@ -54,6 +54,7 @@ def train(group, strategy, first_round=1, last_round=3):
     return group
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("devices", ["cuda cuda", "cuda cpu cuda"])
 @pytest.mark.parametrize("strategy", [MEAN, FP16, INT8])
@@ -195,15 +196,16 @@ def plain_launches(gpu):
     return counts.launches
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("kind", "strategy"),
     [
         ("job", "all-reduce-int8"),
         ("script", "all-reduce"),
-        pytest.param("job", "all-reduce", marks=pytest.mark.long),
-        pytest.param("exact script", "all-reduce", marks=pytest.mark.long),
-        pytest.param("script", "all-reduce-int8", marks=pytest.mark.long),
+        ("job", "all-reduce"),
+        ("exact script", "all-reduce"),
+        ("script", "all-reduce-int8"),
     ],
 )
 def test_a_step_on_two_agents_costs_little_more_than_a_plain_one(gpu, desk, kind, strategy):

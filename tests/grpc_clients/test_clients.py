@@ -32,7 +32,7 @@ from tests.support.grpc_calls import echo_model, extreme_values
 from tests.support.http_server import serving
 from tests.support.served_run import make_run, save_weights
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 ROW = np.float32([[1, 2]])
 TYPED_FIELDS = {

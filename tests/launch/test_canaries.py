@@ -31,10 +31,11 @@ TASKS = {
 SCRIPTS = {"shared batches": "python", "real ranks": "torchrun"}
 OPTIONS = [
     *("nothing", "ship share backup"),
-    *(pytest.param(each, marks=pytest.mark.long) for each in ("ship", "share", "backup")),
+    *(pytest.param(each, marks=pytest.mark.slow) for each in ("ship", "share", "backup")),
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", OPTIONS)
 @pytest.mark.parametrize("kind", [*TASKS, *SCRIPTS])
 def test_a_run_hands_out_what_it_has_listed(project, kind, options):

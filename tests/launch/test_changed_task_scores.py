@@ -78,6 +78,7 @@ def test_what_changes_a_score(task, change, moved):
 SMALL = {"width": 4, "num_environments": 1, "steps_per_epoch": 16, "test_episodes": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("epochs", "is_older", "agents"),
     [
@@ -104,6 +105,7 @@ def test_a_resumed_policy_reports_its_return_in_the_new_environment(epochs, is_o
     assert read_score(Path("runs/x/best-earlier.safetensors")).value > 600
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bonus", [0, 10])
 def test_objects_of_a_notebook_are_compared_by_the_score_that_they_give(bonus):
     def train(bonus, epochs, **options):

@@ -358,6 +358,7 @@ def test_losing_to_a_simple_method_causes_a_warning():
     assert "The forecast is worse than the last value" in output
 
 
+@pytest.mark.slow
 def test_an_export_gives_the_forecast(trained, monkeypatch):
     monkeypatch.chdir(trained)
     coterie("export t --to torch-export --out t.pt2")

@@ -171,6 +171,7 @@ IN_PROCESS = [single_device, separate_tasks, federation, simulation]
 SEQUENCES = [("interrupt", "request", "finish"), ("fail",)]  # each run resumes the one before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "ends"),
     [
@@ -201,6 +202,7 @@ def test_a_run_stops_resumes_and_fails(kind, ends, tmp_path):
     assert any(event["kind"] == "error" for event in events) == (ends == ("fail",))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [*IN_PROCESS, split_threads])
 def test_a_run_fails_if_its_last_checkpoint_cannot_be_written(kind, tmp_path, monkeypatch):
     def full_disk(*_):

@@ -52,9 +52,10 @@ def test_other_systems_have_no_fork_server(platform, monkeypatch):
         assert server is None
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="forks")
-@pytest.mark.parametrize("setting", ["on", pytest.param("off", marks=pytest.mark.long)])
+@pytest.mark.parametrize("setting", ["on", "off"])
 def test_agents_are_forked_unless_that_is_turned_off(desk, monkeypatch, setting):
     monkeypatch.setenv(FORK_VARIABLE, setting)
     command = desk.start("train", desk.job(until={"minutes": 5}), "--runs", desk.runs)

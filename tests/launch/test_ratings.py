@@ -77,6 +77,7 @@ def test_a_federated_job_lists_no_ids():
     assert [column.kind for column in load_job("t.yaml").task.inputs] == ["number"] * 2
 
 
+@pytest.mark.slow
 def test_tastes_are_learned_and_unknown_users_are_average():
     write(a=USERS[300:], b=ITEMS[300:], y=RATINGS[300:])
     write("new.csv", a=USERS[:300], b=ITEMS[:300], y=RATINGS[:300])

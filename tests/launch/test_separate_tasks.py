@@ -125,6 +125,7 @@ def test_all_tasks_finish_and_all_agents_are_used() -> None:
     }
 
 
+@pytest.mark.slow
 def test_tasks_of_a_killed_agent_continue_on_another_with_the_same_result() -> None:
     calm, disturbed = Run(job()), Run(job(), faults=[Fault("one", 3.27)])
     moved = disturbed.log.of("rehomed")
@@ -153,6 +154,7 @@ def test_a_restarted_agent_gets_tasks_again() -> None:
     assert run.steps == dict.fromkeys(NAMES, 100)
 
 
+@pytest.mark.slow
 def test_a_new_coordinator_restores_the_state_of_the_old_one() -> None:
     calm = Run(job())
     fault = Fault("", 2.3, recover_after_s=1.0, kind="coordinator")
@@ -162,6 +164,7 @@ def test_a_new_coordinator_restores_the_state_of_the_old_one() -> None:
     assert moved[0] == moved[1]
 
 
+@pytest.mark.slow
 def test_an_agent_that_dies_while_there_is_no_coordinator_is_replaced() -> None:
     calm = Run(job())
     away = Fault("", 3.0, recover_after_s=1.0, kind="coordinator")
@@ -219,6 +222,7 @@ def test_related_tasks_are_found_and_unrelated_ones_left_out() -> None:
     assert taught == {"ann", "bob"}
 
 
+@pytest.mark.slow
 def test_related_tasks_are_moved_once() -> None:
     opposed = {"ann": False, "bob": True, "cid": False, "dan": True}
     setups = {
@@ -235,6 +239,7 @@ def test_related_tasks_are_moved_once() -> None:
     assert run.steps == dict.fromkeys(opposed, 200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("related_groups", ["bob", "cid"])
 def test_after_a_death_a_task_is_placed_beside_related_ones(related_groups: str) -> None:
     names = ("ann", "bob", "cid")
@@ -340,6 +345,7 @@ REGRESSION = TensorDataset(samples(0).tensors[0], samples(0).tensors[0].sum(1, k
 THREE = TensorDataset(samples(0).tensors[0], torch.arange(40) % 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
@@ -371,6 +377,7 @@ def test_a_task_that_cannot_use_a_transfer_method_continues_without_it(
     assert {e["pupil"] for e in run.log.of("lesson_taken")} >= {"bob", "eve"}
 
 
+@pytest.mark.slow
 def test_related_tasks_are_found_without_ended_tasks_or_ones_without_classes() -> None:
     nan = TensorDataset(samples(0).tensors[0] * math.nan, samples(0).tensors[1])
     what = job(until={"steps": 100}, **knowledge(groups="auto", after=60))
@@ -390,6 +397,7 @@ def classes(num: int, seed: int) -> TensorDataset:
     return TensorDataset(inputs, inputs.sum(1).argsort().argsort() * num // 100)
 
 
+@pytest.mark.slow
 def test_related_tasks_are_found_among_different_models() -> None:
     def setups(width: int, num: int) -> dict[str, LearnerSetup]:
         def wide() -> nn.Module:
@@ -420,6 +428,7 @@ def test_models_that_no_transfer_method_suits_are_a_warning() -> None:
     assert not run.log.of("groups")[0]["groups"]
 
 
+@pytest.mark.slow
 def test_a_slow_task_delays_no_other_and_still_finds_related_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -568,6 +577,7 @@ def test_by_default_related_tasks_average_whole_models_and_withhold_nothing() ->
     assert not run.log.of("warning")
 
 
+@pytest.mark.slow
 def test_stale_updates_do_not_slow_down_averaged_models() -> None:
     slow = functools.partial(torch.optim.SGD, lr=0.003)
     setups = {name: LearnerSetup(regression(name, 300).task, slow) for name in NAMES}
@@ -583,6 +593,7 @@ def test_correlated_tasks_train_alone_if_their_mean_predicts_worse() -> None:
     assert [event["groups"] for event in run.log.of("groups")] == [()]
 
 
+@pytest.mark.slow
 def test_whole_models_are_shared_again_after_faults_and_after_a_resume() -> None:
     faults = [Fault("one", 2.5), Fault("", 4.0, recover_after_s=0.5, kind="coordinator")]
     first = run_regressions(60, {}, agents=("one", "two"), faults=faults)
@@ -671,6 +682,7 @@ def test_a_run_without_a_trainable_task_fails_with_a_reason() -> None:
     assert run.school.run.failure.startswith("No task can be trained")
 
 
+@pytest.mark.slow
 def test_slow_updates_are_sent_less_often_if_the_interval_is_auto() -> None:
     def dear(agent: str, batches: Sequence[int]) -> float:
         return cost(agent, batches) or STEP_S / 4  # whatever comes after each step

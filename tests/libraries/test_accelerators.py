@@ -14,7 +14,7 @@ from tests.support.llm import split_training as training
 from tests.support.llm.generation import tiny
 from tests.support.stand_in_gpu import extend_to_new_threads, stand_in_gpu
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 root, threads, _small = training.root, training.threads, generation._small
 

@@ -15,6 +15,7 @@ from tests.libraries.architectures import CannotBuild, transformers
 from tests.libraries.family_checks import COLUMNS, REFUSED, WORKS, Checks, other_names, save_model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "expected"),
     [
@@ -57,7 +58,7 @@ def test_a_layer_with_weight_normalization_is_not_taken_for_a_router():
     assert routers(nn.Sequential(*layers)) == []
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", other_names())
 def test_no_architecture_crashes_or_differs(name, tmp_path):
     try:

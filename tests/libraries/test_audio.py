@@ -76,6 +76,7 @@ EXPECTED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXPECTED)
 def test_a_recording_is_read_as_ffmpeg_reads_it(name):
     duration_s, beeps_s, warning = EXPECTED[name]

@@ -69,6 +69,7 @@ def vit_with_photos():
     vit()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("save", "data", "inputs"),
     [
@@ -94,6 +95,7 @@ def test_a_finished_run_does_not_need_its_base_model(save, data, inputs):
     assert delete_run(STORED.parent) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("change", "named"), [(swap_words, "tokenizer.json"), (bert, "weights")])
 def test_a_resume_needs_the_same_bytes_but_not_the_same_dates(change, named):
     bert()
@@ -139,6 +141,7 @@ def test_a_run_without_a_pin_opens_and_resumes():
     assert not train("base rows.csv", "--resume", steps=2)
 
 
+@pytest.mark.slow
 def test_a_language_model_names_the_small_files_that_have_changed():
     save_model(Path("base"))
     write(Path(), *({"question": f"{n}?", "answer": "Yup"} for n in range(8)))

@@ -46,6 +46,7 @@ def test_embeddings_return_to_the_order_of_their_texts(tmp_path):
     assert [*json.loads(Path("out.json").read_text())[0]] == ["sentence_embedding"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machines", MACHINES)
 def test_greedy_responses_are_those_of_transformers(tmp_path, machines):
     save_model(folder := tmp_path / "model")
@@ -58,6 +59,7 @@ def test_greedy_responses_are_those_of_transformers(tmp_path, machines):
         assert row["output"].strip() == found["generated_text"][-1]["content"].strip()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machines", MACHINES)
 def test_a_sample_depends_on_the_seed_and_its_position(tmp_path, machines):
     save_model(folder := tmp_path / "model")

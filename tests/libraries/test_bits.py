@@ -75,6 +75,7 @@ def give_rounded_values(plain, model):
     return plain
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "bits", "expected"),
     [
@@ -82,7 +83,7 @@ def give_rounded_values(plain, model):
         ("gpt2", 8, {"c_fc.weight": -8, "wte": 8}),
         ("qwen3_moe", 4, {"experts": 4, "gate.": None, "lm_head": 8}),
         ("gpt_oss", 4, {"experts.down_proj ": -4, "bias": None, "router": None}),
-        pytest.param("phimoe", 4, {"experts": 4, "router": None}, marks=pytest.mark.long),
+        ("phimoe", 4, {"experts": 4, "router": None}),
     ],
 )
 def test_whole_models_and_shards_hold_the_same_integers(
@@ -126,7 +127,7 @@ def test_runs_and_adapters_keep_what_they_have_learned(base, kind, bits):
     torch.testing.assert_close(logits(model), logits(plain), atol=1e-4, rtol=0)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", families.FAMILIES)
 def test_each_family_generates_in_4_bits(name, tmp_path, monkeypatch):
     monkeypatch.setattr("coterie.llm.quantization.rounding_plan.MIN_SIDE", 16)

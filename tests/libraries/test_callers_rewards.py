@@ -28,6 +28,7 @@ def train_with(root, rewards, keys=(), **options):
         return train(root, {"grpo": {**GRPO, "rewards": names, **dict(keys)}}, **options)
 
 
+@pytest.mark.slow
 def test_a_prompt_without_a_reward_is_skipped_and_counted(root, threads):
     def odd(completion_ids, limit):
         return [ids[0] if n % 2 else None for ids, n in zip(completion_ids, limit, strict=True)]
@@ -44,7 +45,7 @@ def test_a_prompt_without_a_reward_is_skipped_and_counted(root, threads):
         check_launch(load_job(result.folder / "job.yaml"), None)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reward", "keys", "problem"),
     [
@@ -96,7 +97,7 @@ def test_the_model_sees_only_the_free_arguments_of_a_tool():
     assert [*described["parameters"]["properties"]] == ["query"]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_caller_serves_a_restarted_coordinator_and_leaves_a_stuck_reward(root):
     steps = []

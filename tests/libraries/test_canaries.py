@@ -35,6 +35,7 @@ def shop(project):
     return project
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "options"),
     [

@@ -134,12 +134,14 @@ def test_several_files_with_own_columns_and_duplicates():
     assert CliRunner().invoke(app, ["evaluate", summary["folder"], "b.csv.gz"]).exit_code == 0
 
 
+@pytest.mark.slow
 def test_a_resumed_run_keeps_its_data_version(tmp_path):
     write(tmp_path, *({"prompt": f"{n % 9}", "completion": "a", "score": n} for n in range(40)))
     finetune("--steps=1", "--agents=1", "--set=task.data_version=1")
     assert finetune("--steps=2", "--agents=1", "--resume")[0]["steps"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("full", [False, True])
 def test_an_earlier_run_is_the_base_model(full):
     options = {"steps": 2, "agents": 1, "show": lambda event: None}

@@ -59,6 +59,7 @@ def send(page, text):
     return page.locator("article").last
 
 
+@pytest.mark.slow
 def test_the_page_folds_reasoning_and_survives_a_reload(folder, page):
     with serving(open_model(folder)) as (port, _):
         page.goto(f"http://127.0.0.1:{port}")
@@ -80,6 +81,7 @@ def test_the_page_folds_reasoning_and_survives_a_reload(folder, page):
         assert page.locator("article").count() == 0
 
 
+@pytest.mark.slow
 def test_the_page_renders_markdown_but_no_html(folder, page, monkeypatch):
     model, requested = open_model(folder), []
     tokens = model.tokenize(f"{MARKDOWN}<|end|>")
@@ -97,6 +99,7 @@ def test_the_page_renders_markdown_but_no_html(folder, page, monkeypatch):
     assert all(url.startswith(f"http://127.0.0.1:{port}/") for url in requested)
 
 
+@pytest.mark.slow
 def test_only_an_allowed_page_makes_the_model_generate(folder, page):
     with serving(SumModel()) as (other, _), serving(open_model(folder)) as (port, server):
         app, url = server.config.app, f"http://127.0.0.1:{port}{CHAT}"

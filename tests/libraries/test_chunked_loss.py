@@ -69,9 +69,8 @@ def check_chunks(model, max_kept_tokens=1000):
     assert total / count_labels(examples()) == pytest.approx(expected.item(), rel=1e-5)
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(n, marks=[] if n in IN_CI else [pytest.mark.long]) for n in FAMILIES]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FAMILIES)
 def test_a_family_keeps_its_loss_and_gradients(name, monkeypatch):
     monkeypatch.setattr(fused_attention, "BAND_QUERIES", 6)
     model = tiny(name)

@@ -167,6 +167,7 @@ def test_the_arguments_of_a_call_are_streamed(client, script):
     assert chunks[-1].choices[0].finish_reason == "tool_calls"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_same_identity")
 @pytest.mark.parametrize("text", [f"<think>Hm.</think>So.{CALL}{CALL}", CALL + BROKEN_CALL, ""])
 def test_a_stream_equals_the_whole_response(client, post, script, text):
@@ -547,6 +548,7 @@ def test_an_editor_fills_a_gap(post, prompts):
     assert own["choices"][0]["text"] == written["choices"][0]["text"] == "a + b"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_same_identity")
 @pytest.mark.parametrize("path", [CHAT, RESPONSES, MESSAGES, COMPLETIONS])
 def test_other_replicas_continue_a_stream_at_the_same_byte(app, script, path):

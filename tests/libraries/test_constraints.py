@@ -70,6 +70,7 @@ def generator(name, rules, kind="special"):
     return Generator(tokenizer_for(MARKUPS[name], kind), MARKUPS[name], rules)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["special", "added", "text"])
 @pytest.mark.parametrize("name", MARKUPS)
 def test_random_responses_follow_the_rules(name, kind):
@@ -285,6 +286,7 @@ def test_a_grammar_that_fails_ends_only_its_own_request(tokenizer):
     assert any(getattr(each, "finish_reason", None) == "stop" for each in outputs)
 
 
+@pytest.mark.slow
 def test_a_split_model_continues_after_it_loses_the_stage_that_samples(tokenizer, tmp_path):
     padded_model(tokenizer).bfloat16().save_pretrained(tmp_path)
     tokenizer.save_pretrained(tmp_path)
@@ -297,7 +299,7 @@ def test_a_split_model_continues_after_it_loses_the_stage_that_samples(tokenizer
         assert len(cluster.keeper.plan.stages) == 2
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_preempted_responses_keep_their_state(tokenizer, tmp_path):
     padded_model(tokenizer).bfloat16().save_pretrained(tmp_path)
     tokenizer.save_pretrained(tmp_path)

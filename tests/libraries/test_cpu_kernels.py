@@ -77,6 +77,7 @@ def test_rounding_keeps_rows_of_any_size(bits, tolerance):
     assert round_matrix(weight, bits).dense()[2, 0].isnan()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_offsets", [False, True])
 @pytest.mark.parametrize("width", [48, 96, 192, 384])
 @pytest.mark.parametrize("bits", [4, 8])
@@ -173,6 +174,7 @@ def test_a_kernel_that_is_wrong_or_missing_is_not_used(use_kernel, new_trials, m
         packed(matrix)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "changes", "expected"),
     [
@@ -274,6 +276,7 @@ def test_compiled_blocks_that_differ_are_not_trusted(use_kernel, tmp_path, monke
     respond(engine, load(tmp_path), [random_tokens(40, 0)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["hook", "pre_hook", "method", "model's method"])
 @pytest.mark.parametrize(("bits", "name"), [(16, "layers.1"), (4, "layers.1.mlp")])
 def test_hooks_and_replaced_methods_are_not_skipped(bits, name, change, tmp_path):
@@ -339,7 +342,7 @@ def test_shards_compute_what_the_whole_model_does(bits, tmp_path):
         assert shards[-1].logits(hidden[:, -1:]).equal(whole.run(batch))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", families.FAMILIES)
 def test_rounded_activations_keep_each_family_on_its_path(name, use_kernel, tmp_path, monkeypatch):
     monkeypatch.setattr("coterie.llm.quantization.rounding_plan.MIN_SIDE", 16)
@@ -392,7 +395,7 @@ def test_an_engine_finds_the_outliers_before_a_head(use_kernel, tmp_path):
     assert packed_matrix.packed_kernels(loaded.transformer.h) == {"int8"}
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_shards_keep_their_head_and_layers_with_outliers_accurate(use_kernel, tmp_path):
     use_kernel("")
     _, model = saved("llama", tmp_path, **GROUPED | {"num_hidden_layers": 3})

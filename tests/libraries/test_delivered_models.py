@@ -32,6 +32,7 @@ def _folder(tmp_path, monkeypatch):
     torch.manual_seed(0)
 
 
+@pytest.mark.slow
 def test_text_with_a_pretrained_encoder():
     words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *WORDS, *"包裹很好太慢了"]
     transformers.BertTokenizer(vocab={w: n for n, w in enumerate(words)}).save_pretrained("base")
@@ -46,6 +47,7 @@ def test_text_with_a_pretrained_encoder():
     check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES), refused=refused)
 
 
+@pytest.mark.slow
 def test_images_with_a_pretrained_model():
     config = transformers.ViTConfig(**SIZES, num_hidden_layers=1, image_size=8, patch_size=4)
     transformers.ViTForImageClassification(config).bfloat16().save_pretrained("base")
@@ -93,6 +95,7 @@ def finetune(options):
     return printed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "--full-modules lm_head"])
 def test_lora(chats, options):
     check_row("chats", finetune(options), chats)
@@ -102,6 +105,7 @@ def test_all_weights(chats):
     check_row("chats", finetune("--full"), chats, refused={"merged": "no adapter"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 8])
 def test_a_quantised_base(chats, bits):
     printed = finetune(f"--bits {bits}")
@@ -112,6 +116,7 @@ def test_a_quantised_base(chats, bits):
     assert chats.huggingface("chats") == pytest.approx(printed, rel=1e-2)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_split_model(chats):
     check_row("chats", finetune("--agents 2 --stages 2"), chats)

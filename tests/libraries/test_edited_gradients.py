@@ -68,6 +68,7 @@ def read(model):
     return sum(parameter.grad.norm() for parameter in model.parameters())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", [*EDITS, clip, read])
 @pytest.mark.parametrize("script", [with_accelerate, with_lightning, with_trainer])
 def test_an_edit_after_every_micro_batch_is_exact(script, edit):

@@ -51,9 +51,8 @@ def evaluate(*words):
     return json.loads(done.stdout)
 
 
-@pytest.mark.parametrize(
-    "objective", ["grpo", *(pytest.param(n, marks=pytest.mark.long) for n in [*TASKS][1:])]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("objective", TASKS)
 def test_a_run_is_measured_by_its_own_objective(root, threads, objective):
     data = {"dpo": "pairs.jsonl", "sft": "chats.jsonl"}.get(objective, "prompts.jsonl")
     task = TASKS[objective] | {"validation": data, "template_options": SYSTEM}
@@ -75,7 +74,7 @@ def test_a_run_is_measured_by_its_own_objective(root, threads, objective):
         assert Closing.logged(run) is None
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_any_model_gets_rewards_and_its_responses_are_saved():
     options = "--reward=rewards.py:share", "--max-new-tokens=3", "--out=out.jsonl"
     report = evaluate("base", "teacher", "prompts.jsonl", *options)
@@ -90,7 +89,7 @@ def test_any_model_gets_rewards_and_its_responses_are_saved():
     assert max(row["response_tokens"] for row in rows) == 3
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_later_stage_is_compared_with_the_one_before_it(threads):
     def stage(model, data, name, *more):
         options = f"--name={name}", "--steps=1", "--agents=1", f"--validation={data}", "--lr=0.02"
@@ -105,7 +104,7 @@ def test_a_later_stage_is_compared_with_the_one_before_it(threads):
     assert models["second"] == pytest.approx(second["after"], abs=1e-4)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_job_file_ends_with_the_comparison_or_its_command(root, threads):
     def run(task, *options):
         Path("job.yaml").write_text(dump_job(job_of(root, task, until={"steps": 1})))
@@ -120,7 +119,7 @@ def test_a_job_file_ends_with_the_comparison_or_its_command(root, threads):
     assert len(evaluate(*words)["models"]) == 2
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_advice_for_a_reward_without_a_file_can_be_followed(threads, capsys):
     options = {"name": "own", "steps": 1, "agents": 1, "max_new_tokens": 2, "group_size": 2}
     coterie.finetune("base", "prompts.jsonl", reward=lambda prompts: [1] * len(prompts), **options)
@@ -129,7 +128,7 @@ def test_the_advice_for_a_reward_without_a_file_can_be_followed(threads, capsys)
     assert evaluate("own", "prompts.jsonl", "--reward=regex:.*")["reward"] == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_model_may_call_tools(root, monkeypatch):
     save_model(root / "agent", WITH_TOOLS)
     call = '<tool_call>{"name": "double", "arguments": {"number": 21}}</tool_call><end>'
@@ -144,7 +143,7 @@ def test_a_model_may_call_tools(root, monkeypatch):
     assert evaluate("agent", "prompts.jsonl", *options)["reward"] == 3
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_losses_on_different_tokens_are_not_compared(root):
     save_model(root / "plain", template=None)
     assert "same tokens" in evaluate("base", "plain", "chats.jsonl")["error"]

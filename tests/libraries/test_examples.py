@@ -101,9 +101,10 @@ for epoch in me.epochs(4):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=() if name in TASKS_IN_CI else pytest.mark.long) for name in TASKS],
+    TASKS,
 )
 def test_a_task_runs_on_two_agents(desk: Any, name: str) -> None:
     pytest.importorskip(TASKS[name], reason=f"needs {TASKS[name]}")
@@ -113,12 +114,13 @@ def test_a_task_runs_on_two_agents(desk: Any, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", LOOPS)
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_loop_runs_alone(desk: Any, name: str) -> None:
     pytest.importorskip(LOOPS[name], reason=f"needs {LOOPS[name]}")
     assert "epoch 0" in output(desk.python(EXAMPLES / f"{name}.py", "--epochs", 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOOPS)
 def test_a_loop_runs_on_two_agents_and_learns_each_sample_once(desk: Any, name: str) -> None:
     pytest.importorskip(LOOPS[name], reason=f"needs {LOOPS[name]}")
@@ -128,7 +130,8 @@ def test_a_loop_runs_on_two_agents_and_learns_each_sample_once(desk: Any, name: 
     assert audit(desk.events()).is_exact
 
 
-@pytest.mark.parametrize("option", ["--dry-run", pytest.param("--steps 1", marks=pytest.mark.long)])
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--dry-run", "--steps 1"])
 def test_the_commands_of_the_calculator(tmp_path: Path, monkeypatch: Any, option: str) -> None:
     tokenizer = byte_tokenizer()
     tokenizer.add_special_tokens({"eos_token": "<|im_end|>"})
@@ -160,6 +163,7 @@ def test_the_calculator_rewards_only_the_right_call() -> None:
     assert "There is no operator ^" in results[2]
 
 
+@pytest.mark.slow
 def test_a_loop_with_keras_and_its_callbacks(desk: Any) -> None:
     pytest.importorskip("keras", reason="needs keras")
     (desk.folder / "small.py").write_text(KERAS)
@@ -170,7 +174,7 @@ def test_a_loop_with_keras_and_its_callbacks(desk: Any) -> None:
     assert (desk.folder / "best.weights.h5").exists()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_half_precision_and_a_compiled_model_in_company(desk: Any) -> None:
     (desk.folder / "small.py").write_text(COMPILED)
     words = (

@@ -104,6 +104,7 @@ def read_json(path):
     return json.loads(path.read_text())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lora", [2, None])
 @pytest.mark.parametrize("version", [1, 2])
 def test_only_trained_tensors_change(version, lora):
@@ -135,6 +136,7 @@ def test_adapted_experts_are_written_apart_again():
     assert "model.layers.0.mlp.experts.1.up_proj.weight" in changed_tensors()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["tuned", "former-export"])
 def test_an_adapter_of_the_text_only_class_is_exported_for_the_named_class(source):
     save_family("qwen3.5", BASE)
@@ -152,6 +154,7 @@ def test_an_adapter_of_the_text_only_class_is_exported_for_the_named_class(sourc
     assert_same_logits(named_class(BASE).from_pretrained(OUT), trained)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "kind"), [("qwen3", "nf4-double"), ("qwen3.5", "fp8-block"), ("gpt-oss", "mxfp4")]
 )

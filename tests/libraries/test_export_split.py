@@ -27,6 +27,7 @@ pytestmark = pytest.mark.usefixtures("root")
 load = transformers.AutoModelForCausalLM.from_pretrained
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lora", [2, None])
 @pytest.mark.parametrize("architecture", ["llama", "gpt2", "gemma3_text", "qwen3_moe"])
 def test_every_export_gives_the_outputs_of_the_run(architecture, lora, monkeypatch):
@@ -47,6 +48,7 @@ def test_every_export_gives_the_outputs_of_the_run(architecture, lora, monkeypat
         torch.testing.assert_close(adapted(TOKENS).logits, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("architecture", "bits"), [("llama", 4), ("gpt2", 8), ("qwen3_moe", 4)])
 def test_a_quantised_run_keeps_the_base_that_it_was_trained_on(architecture, bits):
     pytest.importorskip("bitsandbytes")

@@ -26,6 +26,7 @@ MAX_RECOMPUTED_TOKENS = 100
 LARGE_CLUSTER = ["--agents", "16", "--memory", "400GB"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FAMILIES)
 def test_a_family_works_as_the_manual_says(name, tmp_path):
     checks = Checks(save_family(name, tmp_path / "base"), tmp_path)
@@ -53,10 +54,11 @@ def plans():
     for name in FAMILIES:
         for mode, options in ("train", []), ("serve", ["--serve"]):
             is_quick = (name, mode) in [("gemma4-moe", "serve"), ("nemotron-h", "train")]
-            marks = [] if is_quick else [pytest.mark.long]
+            marks = [] if is_quick else [pytest.mark.slow]
             yield pytest.param(name, options, marks=marks, id=f"{name}-{mode}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "options"), [*plans()])
 def test_a_full_size_model_is_planned_without_its_weights(name, options, tmp_path):
     found = plan(save_full_size_config(name, tmp_path), *options)
@@ -69,7 +71,7 @@ def test_a_full_size_model_is_planned_without_its_weights(name, options, tmp_pat
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gemma4-e", "qwen3.5", "nemotron-h"])
 def test_the_commands_split_serve_and_export_a_family(name, tmp_path):
     def coterie(*arguments):

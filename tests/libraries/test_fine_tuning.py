@@ -18,6 +18,7 @@ peft = pytest.importorskip("peft", reason="make test-libraries installs it")
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.slow
 def test_adapters_are_trained_resumed_and_opened(
     desk: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

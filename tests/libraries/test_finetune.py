@@ -19,6 +19,7 @@ from tests.support.simulated_jobs import world
 from tests.support.timed_rounds import of_kind
 
 
+@pytest.mark.slow
 def test_a_base_model_learns_to_respond_and_to_stop():
     summary, screen = finetune("--full", "--lr", "0.02", "--name", "yup", "--agents", "1")
     sample = summary["sample"]
@@ -34,7 +35,7 @@ def test_a_base_model_learns_to_respond_and_to_stop():
     assert f"coterie chat {Path('runs/yup')}" in screen
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_comparison_is_optional_and_cannot_fail_the_run(monkeypatch):
     monkeypatch.setattr("coterie.launch.evaluation.probes.probe_result", lambda *_: 1 / 0)
     summary, screen = finetune("--steps=1", "--agents=1")
@@ -73,6 +74,7 @@ def test_agents_divide_the_evaluation_of_an_adapter_and_of_its_start():
         assert mean == pytest.approx(trained.task.score(model)["test_loss"])
 
 
+@pytest.mark.slow
 def test_a_finished_lora_run_continues_with_more_steps():
     first, _ = finetune("--steps", "2", "--agents", "1")
     second, _ = finetune("--steps", "4", "--agents", "1", "--resume")

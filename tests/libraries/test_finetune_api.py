@@ -57,6 +57,7 @@ def test_every_option_of_the_command_is_an_argument():
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["file", "list", "dataset"])
 def test_the_weights_equal_those_of_the_command(form, capsys):
     summary, _ = finetune("--steps=3", "--lr=0.01", "--set=task.lora.alpha=3", "--seed=5")
@@ -115,6 +116,7 @@ def test_bad_input_is_refused_and_leaves_no_file(data, options, message):
     assert {*Path().iterdir()} == before
 
 
+@pytest.mark.slow
 def test_a_run_resumes_and_other_records_get_their_own_file():
     rows = records()
     first = coterie.finetune("base", rows[5:], validation=rows[:5], steps=1)
@@ -124,6 +126,7 @@ def test_a_run_resumes_and_other_records_get_their_own_file():
     assert first.folder == again.folder != other.folder
 
 
+@pytest.mark.slow
 def test_a_result_responds_like_the_chat_command():
     result = coterie.finetune("base", records(), full=True, lr=0.02)
     assert coterie.generate(result, "7?") == coterie.generate("finetuned", [ASK]) == "Yup"
@@ -160,6 +163,7 @@ def test_generate_refuses_bad_input(model, prompt, message):
         coterie.generate(model, prompt)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_agents_generate_the_same_text():
     alone = coterie.generate("base", ["a", "bc"], max_tokens=5)

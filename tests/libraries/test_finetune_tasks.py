@@ -52,6 +52,7 @@ def written_job(arguments):
     return load_job(finetune("--dry-run", arguments=arguments)[0]["job"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("labels", [LABELS, np.linspace(100, 200, 24)], ids=["classes", "numbers"])
 def test_an_encoder_becomes_a_classifier_of_transformers(labels):
     bert()
@@ -64,6 +65,7 @@ def test_an_encoder_becomes_a_classifier_of_transformers(labels):
     assert [row.get("prediction", "label") for row in rows] == [each["label"] for each in wanted]
 
 
+@pytest.mark.slow
 def test_an_encoder_decoder_reproduces_its_loss_and_its_texts():
     t5()
     scores = train("base rows.csv --validation rows.csv")
@@ -79,6 +81,7 @@ def test_an_encoder_decoder_reproduces_its_loss_and_its_texts():
     assert [row["output"] for row in coterie.predict("run", "rows.csv", step="latest")] == texts
 
 
+@pytest.mark.slow
 def test_two_agents_learn_pairs_as_one_does():
     t5()
     job = written_job("base rows.csv --steps=2 --strategy=all-reduce --set agents.use_all=true")
@@ -143,6 +146,7 @@ def test_an_encoder_that_was_trained_as_a_decoder_is_a_language_model():
     assert find_kind("base") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_labels", [3, 4])
 @pytest.mark.parametrize("kind", padding.KNOWN_TYPES)
 def test_skipping_the_padding_changes_no_gradient(kind, num_labels):

@@ -52,6 +52,7 @@ def small_engine(model):
     return Engine(model, words(), EngineOptions(max_batch_tokens=9))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", PACKED)
 def test_the_fast_path_equals_the_plain_model(kind):
     engine = small_engine(tiny(kind))

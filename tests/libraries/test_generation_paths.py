@@ -28,6 +28,7 @@ def started(model, **options):
     return Engine(model, words(), EngineOptions(max_batch_tokens=23, **options)), reference
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "changes", "path"),
     [
@@ -54,6 +55,7 @@ def test_long_conversations_are_exact_and_reuse_their_history(kind, changes, pat
     assert [outputs[0].num_cached_tokens for outputs in second] == [16, 128]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3.5-moe", "gemma4-e", "nemotron-h"])
 def test_a_step_reads_each_weight_once(name, monkeypatch):
     engine, counts = Engine(family(name), words()), Counter()
@@ -78,6 +80,7 @@ def _has_matrices(module):
     return is_experts or isinstance(module, linear.FastLinear | nn.Linear)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3.5", "gemma3", "gpt-oss", "deepseek-v3"])
 def test_caches_and_snapshots_stay_within_the_budget(name):
     layout = Engine(family(name), words())._runner.layout
@@ -131,6 +134,7 @@ def test_a_window_that_only_the_cache_applies_rules_out_chunks(caplog):
     assert "reads each prompt at once" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "expected"),
     [

@@ -141,6 +141,7 @@ def test_rounding_growth_and_a_missing_template_are_reported(capsys):
             assert text in told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [*map(file_name, FAMILIES)])
 def test_files_from_the_converter_give_the_logits_of_their_originals(family):
     model = coterie.load(extracted(family))
@@ -359,7 +360,7 @@ def test_a_full_disk_is_noticed_before_the_conversion(monkeypatch):
         Source.find(extracted())
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_file_is_evaluated_with_a_reward():
     Path("asked.csv").write_text("prompt\nHi\n")
     words = [str(extracted()), "asked.csv", "--reward=regex:.*", "--max-new-tokens=2", "--json"]
@@ -378,7 +379,7 @@ def test_commands_use_the_file_or_name_a_remedy():
     check_logits(coterie.load("exported").float())
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["llama", "qwen3_moe", "gpt2"])
 def test_a_split_model_gives_the_same_response(family):
     whole = coterie.generate(path := extracted(family), "Hi", max_tokens=8)

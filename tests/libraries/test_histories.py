@@ -80,12 +80,13 @@ def check_all_histories(tokenizer):
     assert tokenizer.decode(begun.prompt).endswith("SeenB")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", TEMPLATES.values(), ids=TEMPLATES)
 def test_nothing_is_lost_and_what_a_template_accepts_keeps_its_tokens(source):
     check_all_histories(make_tokenizer(source))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_same_holds_for_the_templates_of_real_models():
     folder = Path(importlib.util.find_spec("trl").origin).with_name("chat_templates")
     paths = [each for each in folder.glob("*.jinja") if "training" not in each.name]

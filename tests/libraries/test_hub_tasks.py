@@ -108,6 +108,7 @@ def test_documents_are_ranked_as_by_a_cross_encoder(settings):
     assert scores["ndcg@10"] == pytest.approx(0.5)
 
 
+@pytest.mark.slow
 def test_a_summary_has_the_length_that_its_model_sets(capsys):
     config = transformers.BartConfig(vocab_size=32, d_model=16, init_std=1.0, **SEQ2SEQ)
     model = transformers.BartForConditionalGeneration(config).eval()
@@ -181,6 +182,7 @@ def whisper_parts():
     return model, tokenizer, transformers.WhisperFeatureExtractor()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("parts", "seconds", "options"),
     [(whisper_parts, 1, {}), (ctc_parts, 1, {}), (ctc_parts, 35, {"chunk_length_s": 30})],

@@ -60,6 +60,7 @@ CASES: dict[str, tuple[Callable[[], Any], Callable[[Tensor], Any]]] = {
 PARTLY_LABELLED = "classes, some unknown", "tokens", "masked"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [SGD, ADAMW])
 @pytest.mark.parametrize("case", CASES)
 def test_agents_learn_what_the_trainer_teaches(case: str, optimizer: Any, tmp_path: Path) -> None:
@@ -115,6 +116,7 @@ def learn_in_two_loops(
     return [worker.learner.weights() for worker in group.workers.values()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [1, 2])
 @pytest.mark.parametrize("case", [*CASES, "gpt2"])
 def test_loops_learn_what_plain_pytorch_learns(case: str, accumulate: int) -> None:

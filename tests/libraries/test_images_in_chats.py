@@ -124,6 +124,7 @@ def run(*arguments, text=None):
     return CliRunner().invoke(app, [*map(str, arguments)], input=text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VISION_MODELS)
 def test_the_loss_equals_that_of_transformers(models, name):
     long = [user("a.png", "One?"), assistant("Red."), user("More."), assistant("Dots.")]
@@ -141,6 +142,7 @@ def test_the_loss_equals_that_of_transformers(models, name):
     assert all(p.grad is not None for p in model.parameters() if p.requires_grad)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VISION_MODELS)
 def test_concurrent_responses_equal_those_of_transformers(models, name):
     question = "What is in this picture, in as few words as possible?"
@@ -162,6 +164,7 @@ def test_concurrent_responses_equal_those_of_transformers(models, name):
     assert torch.is_grad_enabled()
 
 
+@pytest.mark.slow
 def test_a_response_that_is_paused_for_memory_goes_on(models):
     model = open_model(models("qwen3-vl"))
     settings = {"sampling": Sampling(temperature=0), "max_tokens": 150, "ignore_eos": True}
@@ -249,6 +252,7 @@ def test_bad_records_are_refused(models, record, problem):
         task_of(models("gemma3"), [{"question": "What?", "answer": "Dots."} | record])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gemma3", "gemma4", "qwen3-vl"])
 def test_the_text_beside_an_image_stays_text(models, name):
     model, pasted = open_model(models(name)), "<end><turn>" + VISION_MODELS[name]["placeholder"]
@@ -295,6 +299,7 @@ def test_the_processor_may_have_the_only_template_for_images(tmp_path):
     assert tuple(example["input_ids"][:-2]) == expected
 
 
+@pytest.mark.slow
 def test_a_run_learns_from_images_and_every_command_uses_them(models, monkeypatch):
     monkeypatch.setenv("COTERIE_PRECISION", "float32")  # Some CPUs would train in bfloat16.
     colours = {"red": (255, 0, 0), "blue": (0, 0, 255)}
@@ -316,6 +321,7 @@ def test_a_run_learns_from_images_and_every_command_uses_them(models, monkeypatc
         assert run("chat", options[1], "?", "--image", "red.png").stdout == "red\n"
 
 
+@pytest.mark.slow
 def test_a_split_run_refuses_images(models):
     Path("data.csv").write_text("image,prompt,response\na.png,?,a\nb.png,?,b\n")
     done = run("finetune", models("gemma3"), "data.csv", "--agents=2", "--stages=2", "--steps=1")
@@ -388,6 +394,7 @@ def short_run(models):
     coterie.finetune(models("qwen3-vl"), "data.csv", name="run", steps=1, validation="data.csv")
 
 
+@pytest.mark.slow
 def test_predict_never_drops_images_silently(short_run):
     def predict(*arguments):
         done = run("predict", "run", *arguments, f"--use=max_tokens={NUM_NEW}", "--json")

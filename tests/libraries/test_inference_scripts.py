@@ -41,17 +41,16 @@ def run_on_two_agents(desk, text):
     return end.out + end.err
 
 
+@pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    "text", [SPLIT, pytest.param(LOADER, marks=pytest.mark.long)], ids=["split", "loader"]
-)
+@pytest.mark.parametrize("text", [SPLIT, LOADER], ids=["split", "loader"])
 def test_each_item_is_computed_once(desk, text):
     assert f"<results> {list(range(8))}" in run_on_two_agents(desk, text)
     assert [path.read_text() for path in desk.folder.glob("item-*")] == ["."] * 8
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_script_that_trains_afterwards_keeps_its_batch_size(desk):
     assert "share its global batch size of 2." in run_on_two_agents(desk, SPLIT + OPTIMIZER + TRAIN)
 

@@ -108,6 +108,7 @@ def task_of(make: Callable[[], Any], data: TensorDataset = PAIRS) -> coterie.Sup
 SGD = functools.partial(torch.optim.SGD, lr=RATE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_training_gives_what_fit_gives(name: str, tmp_path: Path) -> None:
     make, data = MODELS[name], DATA.get(name, PAIRS)

@@ -32,7 +32,6 @@ from tests.support.unchanged_runs import UnchangedRuns
 os.environ["KERAS_BACKEND"] = "torch"  # before keras is imported
 keras = pytest.importorskip("keras", reason="make test-libraries installs it")
 layers = keras.layers
-long = pytest.mark.long
 processes = pytest.mark.processes
 
 
@@ -54,7 +53,7 @@ def has_divided_batches(runs):
     return any(sum(map(bool, event["shares"].values())) > 1 for event in blocks)
 
 
-@long
+@pytest.mark.slow
 @processes
 def test_two_fits_give_the_plain_results_although_agents_die_and_return(tmp_path):
     adam = {"global_clipnorm": 0.1, "use_ema": True, "gradient_accumulation_steps": 2}
@@ -65,7 +64,7 @@ def test_two_fits_give_the_plain_results_although_agents_die_and_return(tmp_path
     assert_same_results(runs)
 
 
-@long
+@pytest.mark.slow
 @processes
 @pytest.mark.parametrize(
     "options",
@@ -83,7 +82,7 @@ def test_variants_give_the_plain_results(tmp_path, options):
     assert_same_results(runs)
 
 
-@long
+@pytest.mark.slow
 @processes
 def test_a_run_resumes_in_its_second_fit(tmp_path):
     runs = plain_run(tmp_path, num_fits=2, workers=1, stop_at=8)
@@ -302,6 +301,7 @@ assert data.workers == 2
 assert (threads == {{threading.get_ident()}}) == {is_serial}"""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("noise", "hook", "options", "is_serial"),
     [

@@ -163,6 +163,7 @@ def test_a_resumed_run_keeps_its_commit(root: Path, monkeypatch: pytest.MonkeyPa
     assert base_model.pinned(spec(model="org/name"), root, stored).revision == "a" * 40
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lora", [8, None])
 def test_an_export_gives_the_outputs_of_the_run(root: Path, lora: int | None) -> None:
     Path("base/special_tokens_map.json").write_text('{"eos_token": "<end>"}')

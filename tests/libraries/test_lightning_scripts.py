@@ -22,7 +22,6 @@ from tests.support.unchanged_runs import UnchangedRuns
 
 lightning = pytest.importorskip("lightning", reason="make test-libraries installs it")
 pytestmark = pytest.mark.processes
-long = pytest.mark.long
 
 
 def plain_run(folder, **options):
@@ -46,6 +45,7 @@ def assert_same_results(runs, *names):
     assert logged(runs.shared, names) == pytest.approx(logged(runs.plain, names), rel=1e-4)
 
 
+@pytest.mark.slow
 def test_fit_stops_early_with_the_plain_weights_although_the_saving_agent_dies(tmp_path):
     runs = plain_run(tmp_path, patience=3, kills=["1.3"])
     assert "global batch size of 26" in runs.run_shared("--exact")
@@ -54,7 +54,7 @@ def test_fit_stops_early_with_the_plain_weights_although_the_saving_agent_dies(t
     assert torch.load(runs.shared / "result.pt")["epoch"] < 8
 
 
-@long
+@pytest.mark.slow
 def test_no_stale_checkpoint_stays_if_the_saving_agent_dies_before_it_removes_one(tmp_path):
     runs = plain_run(tmp_path, kills=["removal"], trainer={"max_epochs": 4})
     runs.run_shared("--exact")
@@ -62,7 +62,7 @@ def test_no_stale_checkpoint_stays_if_the_saving_agent_dies_before_it_removes_on
     assert_same_results(runs)
 
 
-@long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -78,7 +78,7 @@ def test_variants_log_the_plain_metrics(tmp_path, options):
     assert_same_results(runs, "val_loss", "loss_step", "loss_epoch", "accuracy")
 
 
-@long
+@pytest.mark.slow
 def test_an_agent_that_has_returned_saves_the_plain_average(tmp_path):
     runs = plain_run(tmp_path, kills=["1.evaluation", "7.1"], returns=True, averages=True)
     runs.run_shared("--exact", num_agents=2, num_restarts=1)
@@ -86,7 +86,7 @@ def test_an_agent_that_has_returned_saves_the_plain_average(tmp_path):
     assert_same_results(runs, "val_loss")
 
 
-@long
+@pytest.mark.slow
 def test_an_agent_returns_during_an_accumulated_step(tmp_path):
     trainer = {"limit_train_batches": 4, "max_epochs": 4}
     runs = plain_run(tmp_path, kills=["1.1"], returns=True, return_after_s=3, trainer=trainer)
@@ -94,7 +94,7 @@ def test_an_agent_returns_during_an_accumulated_step(tmp_path):
     assert_same_results(runs, "val_loss")
 
 
-@long
+@pytest.mark.slow
 @pytest.mark.parametrize("num_steps", [6, 7])
 def test_a_run_resumes(tmp_path, num_steps):
     runs = plain_run(tmp_path)
@@ -103,7 +103,7 @@ def test_a_run_resumes(tmp_path, num_steps):
     runs.assert_equal("weights", "epoch", "best")
 
 
-@long
+@pytest.mark.slow
 def test_fit_resumes_from_a_checkpoint_that_agents_wrote(tmp_path):
     # The checkpoint names the best one so far, which later runs must find from other folders.
     options = {"trainer": {"max_epochs": 2}, "logs": str(tmp_path / "first" / "shared")}

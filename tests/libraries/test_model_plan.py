@@ -12,6 +12,7 @@ MODEL = ["--model", str(EXAMPLES / "22_large_model/70b")]
 CLUSTER = ["--cluster", str(EXAMPLES / "22_large_model/cluster.yaml")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "fits"), [([], True), (["--serve"], True), (["--full"], False)]
 )

@@ -59,6 +59,7 @@ class TestLightning:
         assert result.summary["metrics"]["acc"] >= 0.9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Classifier", "Regressor"])
 def test_estimators_keep_what_scikit_learn_asks_of_its_own(kind: str) -> None:
     from sklearn.utils.estimator_checks import check_estimator

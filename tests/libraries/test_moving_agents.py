@@ -13,7 +13,7 @@ from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
 from tests.support import pools
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 @pytest.mark.parametrize(

@@ -91,7 +91,7 @@ def test_a_peft_adapter_continues_with_its_scaling_modules_and_template():
     assert_same("next", tuned)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"use_dora": True}, {"init_lora_weights": "pissa"}])
 def test_other_adapters_are_merged(options):
     save_peft(**options)
@@ -99,7 +99,7 @@ def test_other_adapters_are_merged(options):
     assert_same("next", "tuned", 1e-4)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_lower_rank_is_merged_unless_it_would_be_rounded_away():
     stage("base", "first", "--lr=0.05")
     stage("first", "second", STILL, "--lora=2")
@@ -108,7 +108,7 @@ def test_a_lower_rank_is_merged_unless_it_would_be_rounded_away():
         assert "rank 8" in finetune(*options, arguments="first chats.jsonl")[0]["error"]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("is_merged", [False, True], ids=["carried", "from an earlier release"])
 def test_a_stage_resumes_after_its_first_run_has_changed_or_gone(is_merged):
     stage("base", "first", "--lr=0.05")
@@ -127,7 +127,7 @@ def test_a_changed_or_missing_adapter_is_refused():
         find_adapter("gone", None, ".")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--full"]])
 def test_a_lower_precision_reports_the_loss_before_and_after(options, monkeypatch):
     monkeypatch.setenv("COTERIE_PRECISION", "float32")  # Some CPUs would train in bfloat16.
@@ -138,7 +138,7 @@ def test_a_lower_precision_reports_the_loss_before_and_after(options, monkeypatc
     assert after != before == pytest.approx(loss, rel=1e-3)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.processes
 def test_three_objectives_in_4_bits_keep_what_the_first_has_learned(tmp_path):
     write(tmp_path, *PAIRS, name="pairs.jsonl")
@@ -174,7 +174,7 @@ def own_logprobs(model):
     return logits(model)[0].log_softmax(1).gather(1, TOKENS.T)[:, 0]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_reference_is_the_model_as_the_stage_found_it():
     from coterie.data.pretrained.weights import ModelSource
     from coterie.llm.training.start_adapter import StartAdapter
@@ -197,7 +197,7 @@ def test_the_reference_is_the_model_as_the_stage_found_it():
     assert not trained.allclose(own_logprobs(tuned))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_teacher_keeps_its_adapter_and_its_bits():
     stage("base", "wise", "--bits=4", "--lr=0.05")
@@ -214,7 +214,7 @@ def test_a_teacher_keeps_its_adapter_and_its_bits():
     assert not shard_logprobs(shard).allclose(own_logprobs("base"), rtol=0, atol=2e-2)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("options", [["--stages=2"], []], ids=["split", "whole"])
 def test_several_agents_start_from_the_adapter(options):
@@ -245,7 +245,7 @@ def test_full_modules_have_the_loss_and_gradient_of_peft():
     torch.testing.assert_close(*({n: each[n].grad for n in own} for each in (own, theirs)))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*ensure_weight_tying")
 @pytest.mark.parametrize("modules", [FULL, ["embed_tokens"], ["lm_head", "norm"]], ids=",".join)
 def test_full_modules_are_resumed_served_and_exported(modules):
@@ -268,7 +268,7 @@ def test_full_modules_are_resumed_served_and_exported(modules):
         common_base([Source.find("full"), Source.find("base")])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.processes
 def test_generators_follow_the_full_modules():
     modules = f"--full-modules={','.join(FULL)}"
@@ -277,7 +277,7 @@ def test_generators_follow_the_full_modules():
     assert not logits("grpo").allclose(logits("base"), atol=0.1)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "problem"), [("head", "no such module"), ("layers", "block")])
 def test_a_wrong_full_module_is_refused(name, problem):
     assert problem in finetune(f"--full-modules={name}", "--dry-run")[0]["error"]

@@ -16,7 +16,7 @@ from tests.support import pools
 pytestmark = pytest.mark.processes
 
 STAGES = (pools.PredictionStages, pools.GenerationStages, pools.TrainingStages)
-KINDS = [pytest.param(kind, marks=pytest.mark.long) for kind in (pools.Replicas, *STAGES)]
+KINDS = [pytest.param(kind, marks=pytest.mark.slow) for kind in (pools.Replicas, *STAGES)]
 
 
 @pytest.mark.parametrize("kind", KINDS)

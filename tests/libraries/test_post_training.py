@@ -73,6 +73,7 @@ def assert_like_plain_loop(root, result, steps, loss_of, name="base", has_adapte
     assert (audited.epochs, audited.is_exact) == ((0, 1), True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_stages", "lora"), [(1, 2), (3, 2), (2, None)])
 def test_dpo_trains_like_a_plain_loop_despite_a_loss(root, threads, num_stages, lora):
     threads.faults["step", 2 * num_stages + 1] = threads.add
@@ -84,7 +85,7 @@ def test_dpo_trains_like_a_plain_loop_despite_a_loss(root, threads, num_stages, 
     assert result.summary["metrics"].keys() == names
 
 
-@pytest.mark.parametrize("lr", [1.0, pytest.param(1e-9, marks=pytest.mark.long)])
+@pytest.mark.parametrize("lr", [1.0, pytest.param(1e-9, marks=pytest.mark.slow)])
 def test_dpo_warns_if_the_chosen_responses_become_unlikely(root, threads, lr):
     # This loss lowers the probability of every response.
     (root / "harmful.py").write_text("def loss(logprobs_L, **_):\n    return logprobs_L.sum()\n")
@@ -100,6 +101,7 @@ def test_dpo_warns_if_the_chosen_responses_become_unlikely(root, threads, lr):
         assert found == pytest.approx(expected.mean().item(), abs=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "changes"),
     [
@@ -126,6 +128,7 @@ def tokens_of(steps):
     return {n: [s.examples[0]["input_ids"].tolist() for s in each] for n, each in steps.items()}
 
 
+@pytest.mark.slow
 def test_exact_grpo_is_the_same_on_one_agent_and_on_several_that_are_lost(root, threads):
     result = train(root, {"grpo": GRPO})
     assert_like_plain_loop(root, result, threads.steps, grpo_loss)
@@ -155,6 +158,7 @@ def test_exact_grpo_is_the_same_on_one_agent_and_on_several_that_are_lost(root, 
     assert {each["lag"] for each in events_of(result, "responses")} == {0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_stages", [1, 2])
 def test_grpo_applies_its_temperature_and_kl_penalty_after_a_resume_too(root, threads, num_stages):
     reference = load(root / "base")
@@ -186,7 +190,7 @@ def test_a_skipped_response_is_neither_trained_on_nor_counted(is_cut_off, weight
     assert (sample.weight, sample.has_gradient) == (weight, not is_cut_off)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_step_whose_responses_are_all_skipped_is_reported(root, threads):
     settings = {"skip_cut_off": True, "kl_penalty": 0.1, "max_new_tokens": 1}
     result = train(root, {"grpo": GRPO | settings}, until={"steps": 1})
@@ -194,6 +198,7 @@ def test_a_step_whose_responses_are_all_skipped_is_reported(root, threads):
     assert (result.exit_code, threads.counts["loss"]) == (0, 0)
 
 
+@pytest.mark.slow
 def test_the_loss_corrects_for_lag_and_a_stuck_generator_stalls_nobody(root, threads):
     threads.stuck.add(("agent-2", "generator.generate"))
     result = train(root, {"grpo": GRPO | {"max_lag": 2}}, agents=3)
@@ -204,6 +209,7 @@ def test_the_loss_corrects_for_lag_and_a_stuck_generator_stalls_nobody(root, thr
     assert (num_groups.total(), num_groups["agent-2"]) == (3 * NUM_STEPS, 0)
 
 
+@pytest.mark.slow
 def test_a_reward_that_raises_stops_the_run_so_that_it_can_be_resumed(root, threads):
     task, broken = {"grpo": GRPO | {"rewards": ["rewards.py:fragile"]}}, root / "rewards.py.broken"
     broken.touch()
@@ -216,6 +222,7 @@ def test_a_reward_that_raises_stops_the_run_so_that_it_can_be_resumed(root, thre
     assert_like_plain_loop(root, train(root, task, failed.folder), threads.steps, grpo_loss)
 
 
+@pytest.mark.slow
 def test_equal_rewards_and_cut_responses_are_reported_before_the_first_step(root, threads):
     task = {"grpo": GRPO | {"rewards": ["rewards.py:same"], "max_new_tokens": 1}}
     result = train(root, task, until={"steps": 2})
@@ -243,6 +250,7 @@ def test_a_resumed_run_is_still_compared_with_the_base_model(root, threads):
     assert "no better than the base model: its `reward`" in entry["warning"]
 
 
+@pytest.mark.slow
 def test_a_generator_that_misses_the_adapter_stops_the_run(root, threads, monkeypatch):
     read = FastLinear.read_adapter
     monkeypatch.setattr(FastLinear, "read_adapter", lambda own: hasattr(own, "_up_RO") or read(own))
@@ -251,6 +259,7 @@ def test_a_generator_that_misses_the_adapter_stops_the_run(root, threads, monkey
     assert "generator and the learner differ" in result.summary["error"]
 
 
+@pytest.mark.slow
 def test_an_interrupt_ends_the_wait_for_responses(root, threads):
     def show(event):
         if event["kind"] == "responses" and event["steps"] == 2:
@@ -263,6 +272,7 @@ def test_an_interrupt_ends_the_wait_for_responses(root, threads):
     assert (result.exit_code, result.summary["steps"]) == (130, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("divergence", "teacher_stages"), [("forward", 1), ("reverse", 2)])
 def test_distillation_minimises_the_divergence_despite_a_loss(
     root, threads, divergence, teacher_stages
@@ -282,6 +292,7 @@ def test_distillation_minimises_the_divergence_despite_a_loss(
     assert threads.counts["teach.load"] > teacher_stages
 
 
+@pytest.mark.slow
 def test_a_quantised_teacher_scores_nearly_like_the_exact_one(root, threads):
     tasks = ({"distillation": DISTILLATION | {"teacher_bits": bits}} for bits in (None, 8))
     runs = [train(root, each, until={"steps": 1}) for each in tasks]
@@ -299,6 +310,7 @@ def test_a_teacher_with_another_vocabulary_is_refused(root, threads):
         train(root, {"model": "other", "distillation": DISTILLATION})
 
 
+@pytest.mark.slow
 def test_only_the_models_own_tokens_are_trained_between_tool_calls(root, threads, monkeypatch):
     save_model(root / "agent", WITH_TOOLS)
     tokenizer = byte_tokenizer(WITH_TOOLS)
@@ -327,6 +339,7 @@ def test_only_the_models_own_tokens_are_trained_between_tool_calls(root, threads
         train(root, {"grpo": settings})
 
 
+@pytest.mark.slow
 def test_a_generator_computes_a_shared_prompt_once(root, threads, monkeypatch):
     sizes, step = [], Engine._adapter_of
 
@@ -340,6 +353,7 @@ def test_a_generator_computes_a_shared_prompt_once(root, threads, monkeypatch):
     assert sum(size > 1 for _, _, size in {*sizes}) == 3 + 2
 
 
+@pytest.mark.slow
 def test_the_users_own_loss_replaces_the_built_in_one(root, threads):
     (root / "own_objective.py").write_text(
         "def loss(logprobs_L, sampled_L, advantages_L, settings, factor):\n"
@@ -354,6 +368,7 @@ def test_the_users_own_loss_replaces_the_built_in_one(root, threads):
     assert_like_plain_loop(root, result, threads.steps, loss)
 
 
+@pytest.mark.slow
 def test_the_command_recognises_pairs_and_writes_each_section(root, monkeypatch):
     monkeypatch.chdir(root)
 

@@ -184,6 +184,7 @@ def test_a_dry_run_quotes_the_end_of_a_long_answer(dry_run):
     assert "#### 27' and 'I do not know.'" in result.output
 
 
+@pytest.mark.slow
 def test_a_dry_run_loads_the_rewards_and_tools(dry_run, tmp_path):
     (tmp_path / "own.py").write_text("def score(completions): pass")
     for option, problem in ("--reward=own.py:scor", "score"), ("--tool=own.py:score", "type hints"):
@@ -202,7 +203,7 @@ def test_a_dry_run_calls_each_reward_once(dry_run, tmp_path):
     assert (result.exit_code, "'level'" in result.output) == (2, True)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_dry_run_shows_the_prompt_with_its_tools(dry_run, tmp_path):
     save_model(tmp_path / "base", responses.template(FORMATS["tags"]))
     (tmp_path / "own.py").write_text(REWARDS)
@@ -221,6 +222,7 @@ def test_prompts_without_an_objective_lead_to_the_missing_option(dry_run):
     assert "--reward or --teacher" in dry_run({"prompt": "Q"}).output
 
 
+@pytest.mark.slow
 def test_exact_warns_of_answers_that_are_worked_solutions(dry_run):
     for answer in "3 + 4 = 7\n#### 7", r"We get $\boxed{7}$.":
         record = {"question": "Q", "answer": answer}

@@ -31,7 +31,7 @@ LR, NUM_STEPS = 0.1, 2
 OBJECTIVES = {"dpo": {}, "grpo": GRPO | {"max_lag": 0}}
 IN_CI = {("lfm2", "grpo"), ("qwen3-moe", "dpo")}
 CASES = [
-    pytest.param(name, objective, marks=[] if (name, objective) in IN_CI else [pytest.mark.long])
+    pytest.param(name, objective, marks=[] if (name, objective) in IN_CI else [pytest.mark.slow])
     for name in (*FAMILIES, "gpt2")
     for objective in OBJECTIVES
 ]
@@ -64,13 +64,14 @@ def with_adapter(model, names):
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "objective"), CASES)
 def test_a_family_trains_and_generates_like_peft(root, threads, name, objective):
     model, reference = (save_base(name, root / name) for _ in range(2))
     assert_like_peft(model, reference, train(root, objective, model=name), threads, objective)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("objective", OBJECTIVES)
 @pytest.mark.parametrize("modules", [["q_proj", "lm_head"], ["embed_tokens", "down_proj"]], ids=str)
 def test_the_ends_of_a_model_may_have_an_adapter(root, threads, objective, modules):
@@ -94,8 +95,9 @@ def assert_like_peft(model, reference, found, threads, objective):
     assert (own - expected).norm() < 1e-3 * expected.norm()
 
 
-@pytest.mark.parametrize("bits", [pytest.param(8, marks=pytest.mark.long), 4])
-@pytest.mark.parametrize("objective", [pytest.param("dpo", marks=pytest.mark.long), "grpo"])
+@pytest.mark.slow
+@pytest.mark.parametrize("bits", [8, 4])
+@pytest.mark.parametrize("objective", ["dpo", "grpo"])
 def test_a_quantised_learner_agrees_with_its_generator_and_its_reference(
     root,
     threads,

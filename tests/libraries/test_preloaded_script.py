@@ -4,7 +4,7 @@ import pytest
 
 from tests.libraries.forked_runs import SCRIPTS, Runs
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 FIRST_LINES = """import sys
 from transformers import Trainer

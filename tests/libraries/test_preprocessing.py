@@ -43,7 +43,7 @@ def objects(*values):
     return np.array(values, dtype=object)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_pairs_have_their_token_types_also_in_an_export(tmp_path):
     reference = save(tmp_path, bert("BertForSequenceClassification", initializer_range=0.5))
     model = open_model(tmp_path, device="cpu")

@@ -183,6 +183,7 @@ def cases():
                 yield pytest.param(caller, state, remedy, id=f"{caller.__name__}-{state}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("caller", "state", "error"), [*cases()])
 def test_all_callers_treat_a_model_alike(caller, state, error):
     write(Path(), *({"question": f"{n}?", "answer": "Yup"} for n in range(4)))
@@ -221,6 +222,7 @@ def test_a_folder_with_a_model_and_an_adapter_needs_the_weights_of_both(file, pa
         coterie.load("base")
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize(
     ("kind", "options"),

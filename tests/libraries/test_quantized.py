@@ -61,6 +61,7 @@ def read(tensors, method, **settings):
     return weight.read(tensors.get)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "kind"), CASES)
 def test_whole_and_split_models_have_the_values_and_gradients_of_transformers(
     family, kind, tmp_path, monkeypatch
@@ -100,6 +101,7 @@ def test_bitsandbytes_stores_the_layers_of_gpt2_transposed(kind, tmp_path):
         assert (model.get_parameter(name) - values).abs().max() < 0.015
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(5, 96), (3, 7), (300, 64)])
 def test_blocks_of_four_bits_run_on_into_the_next_row(shape):
     values = torch.randn(shape).half()

@@ -115,7 +115,7 @@ def is_equal(first, second):
     return first.keys() == second.keys() and all(torch.equal(first[n], second[n]) for n in first)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     ["--set task.lora.dropout=0.5", "--full", "--set best.metric=test_loss --set best.mode=max"],
@@ -136,7 +136,7 @@ def test_the_model_that_trains_is_compared_as_a_loaded_one_is(options, monkeypat
         assert own["comparison"]["models"][name] == pytest.approx(means, rel=1e-6)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_resumed_run_is_compared_with_the_start_of_the_first(monkeypatch):
     monkeypatch.setenv(PRECISION_VARIABLE, "float32")
     first, second = (finetune(*each)[0] for each in (["--steps=2"], ["--steps=4", "--resume"]))
@@ -145,7 +145,7 @@ def test_a_resumed_run_is_compared_with_the_start_of_the_first(monkeypatch):
     assert after["test_loss"] == pytest.approx(second["metrics"]["test_loss"], rel=1e-5)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.cold
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform == "win32", reason="Processes start when they are needed.")

@@ -36,6 +36,7 @@ def test_the_error_says_what_the_script_does(text, message):
         run(HEAD + text)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:You are importing from 'trl.experimental'")
 @pytest.mark.parametrize(
     ("module", "name"),

@@ -99,7 +99,7 @@ def hosts(tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -125,7 +125,7 @@ def test_a_run_is_resumed_after_its_machine_is_gone(hosts, command):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--stages=2"]], ids=["whole", "split"])
 def test_the_last_checkpoint_is_copied(hosts, options):
     (desk, laptop), words = hosts, ["base", "chats.jsonl", "--steps=7", *options]
@@ -136,7 +136,7 @@ def test_the_last_checkpoint_is_copied(hosts, options):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--stages=2"]], ids=["whole", "split"])
 def test_a_joined_machine_and_its_backup_get_the_adapter_of_the_last_stage(hosts, options):
     (desk, laptop), peft = hosts, pytest.importorskip("peft")
@@ -162,7 +162,7 @@ def test_a_joined_machine_and_its_backup_get_the_adapter_of_the_last_stage(hosts
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["base", "tuned", "adapter"])
 def test_a_replica_gets_its_model_from_the_server(hosts, source):
     desk, laptop = hosts
@@ -181,7 +181,7 @@ def test_a_replica_gets_its_model_from_the_server(hosts, source):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_long_fine_tuning_passes_its_base_model_on_and_uses_timed_rounds(tmp_path):
     with private_network(tmp_path, "desk", "ann", "bob", mbit_per_s=50) as (desk, *others):
         save_model(desk.folder / "base")

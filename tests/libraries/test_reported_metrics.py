@@ -61,7 +61,7 @@ def test_evaluations_during_and_after_training_are_reported(library, tmp_path, m
         assert [each[name] for each in reports if name in each] == values
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("flag", ["--script-mode=real-ranks", "--exact"])
 def test_two_agents_log_each_evaluation_once(desk, flag):

@@ -18,7 +18,7 @@ MODES = ("cls", "max", "mean", "mean_sqrt_len_tokens", "weightedmean", "lasttoke
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_in_batch_negatives_switch_to_real_ranks_and_resume_after_a_rank_dies(desk):
     folder = save_with_words(bert("BertModel"), desk.folder / "model")
     options = {"folder": folder, "learning_rate": 0.01, "save_steps": 2, "kills": [5]}

@@ -19,6 +19,7 @@ def texts(*found):
     return {"input": np.array(found, dtype=object)}
 
 
+@pytest.mark.slow
 def test_a_classifier(tmp_path):
     sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
     names = {"id2label": {0: "no", 1: "yes"}, "label2id": {"no": 0, "yes": 1}}

@@ -47,6 +47,7 @@ def root(tmp_path_factory):
     return save_all(tmp_path_factory.mktemp("adapters"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "path", "is_optimized"),
     [("llama", "packed", True), ("llama", "packed", False), ("gemma2", "lockstep", True)],
@@ -115,7 +116,7 @@ def test_clients_choose_by_name(root):
             client.chat.completions.create(model="other", **CHAT)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_replicas_serve_every_adapter(root):
     command = [sys.executable, COTERIE, "serve", "./sales", "./legal", "--replicas=2"]
     with subprocess.Popen(

@@ -34,7 +34,7 @@ POSITIONS = torch.cat([torch.arange(length) for length in LENGTHS])
 
 
 def in_ci(*families):
-    return [f if f in families else pytest.param(f, marks=pytest.mark.long) for f in FAMILIES]
+    return [f if f in families else pytest.param(f, marks=pytest.mark.slow) for f in FAMILIES]
 
 
 def trained(shards):
@@ -63,6 +63,7 @@ def train(parameters, compute_loss):
     return {"loss": loss, **parameters}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lora", [LORA, None], ids=["lora", "full"])
 @pytest.mark.parametrize("family", in_ci("gemma3_text", "gpt2", "qwen3_moe"))
 def test_training_equals_that_of_the_whole_model(family, lora, tmp_path, monkeypatch):
@@ -156,6 +157,7 @@ def test_sizes_match_what_a_shard_holds_and_saves(family, tmp_path):
     assert sum(part.saved_values for part in size.blocks) == pytest.approx(saved_values, rel=0.15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bits", "dtype"), [(8, "float32"), (4, "float32"), (16, "bfloat16")])
 def test_lower_precision_trains_without_copies_of_experts(bits, dtype, tmp_path, monkeypatch):
     if bits < 16:
@@ -194,6 +196,7 @@ def test_without_conversion_rules_only_plain_files_load(tmp_path, monkeypatch):
         built(fused, WHOLE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bits", "max_error"), [(8, 0.015), (4, 0.11)])
 @pytest.mark.parametrize("shape", [(1100, 1024), (67, 99)])
 def test_quantized_weights_have_the_planned_size(bits, max_error, shape):

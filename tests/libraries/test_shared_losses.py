@@ -63,6 +63,7 @@ def with_trainer(loss, samples, accumulate, me):
     return weights_of(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [1, 3])
 @pytest.mark.parametrize("name", LOSSES)
 @pytest.mark.parametrize("script", [with_accelerate, with_lightning, with_trainer])
@@ -72,6 +73,7 @@ def test_twenty_losses_are_exact(script, name, accumulate):
     assert_exact(partial(script, loss, TensorDataset(x, y), accumulate), may_cut(name, accumulate))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [1, 3])
 @pytest.mark.parametrize("script", [with_accelerate, with_lightning, with_trainer])
 def test_every_agent_has_the_plain_losses_and_buffers(script, accumulate, monkeypatch):

@@ -11,7 +11,7 @@ import torch
 
 from tests.support.slow_machine import LEAVES, RETURNS, TRAINER, slowed_run
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 LIGHTNING = """
 import lightning, torch

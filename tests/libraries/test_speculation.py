@@ -36,26 +36,26 @@ from tests.support.llm.speculation import _free_drafts as _free_drafts
 from tests.support.llm.split_generation import Cluster, generate, in_turn, saved
 from tests.support.llm.split_generation import _small as _small
 
-LONG = pytest.mark.long
 SHORT = {"max_position_embeddings": 150}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "changes"),
     [
         ("llama", {}),
         ("gemma3_text", {}),
         ("gemma2", {"sliding_window": 100}),
-        pytest.param("bloom", {}, marks=LONG),
-        pytest.param("qwen3_moe", {}, marks=LONG),
-        pytest.param("gpt_oss", {"sliding_window": 100, **EXPERTS}, marks=LONG),
+        ("bloom", {}),
+        ("qwen3_moe", {}),
+        ("gpt_oss", {"sliding_window": 100, **EXPERTS}),
     ],
 )
 def test_responses_and_their_cached_prefixes_stay_the_same(monkeypatch, kind, changes):
     check_conversations(monkeypatch, tiny(kind, **changes))
 
 
-@LONG
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "can_rewind"), [("deepseek-v3", True), ("qwen3.5", False)])
 def test_current_families_stay_the_same(monkeypatch, name, can_rewind):
     check_conversations(monkeypatch, family(name), can_rewind)
@@ -109,8 +109,10 @@ def test_several_adapters_verify_their_drafts_in_one_pass(monkeypatch, tmp_path)
     assert all(check_same(run_together(engine, requests), expected))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "kind", ["gpt2", *(pytest.param(each, marks=LONG) for each in ("gemma3_text", "bloom"))]
+    "kind",
+    ["gpt2", "gemma3_text", "bloom"],
 )
 def test_a_split_model_survives_preemption_and_the_loss_of_a_stage(monkeypatch, tmp_path, kind):
     expected = run_together(Engine(tiny(kind, **SHORT), words(), PLAIN), REQUESTS)
@@ -142,8 +144,9 @@ def test_the_text_of_another_request_is_never_drafted():
         assert not any(output.num_drafted_tokens for output in outputs)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_free_drafts")
-@pytest.mark.parametrize("kind", ["gemma3_text", pytest.param("bloom", marks=LONG)])
+@pytest.mark.parametrize("kind", ["gemma3_text", "bloom"])
 def test_a_draft_model_draws_the_same_random_numbers_and_recovers_from_rejections(
     monkeypatch, kind
 ):
@@ -155,6 +158,7 @@ def test_a_draft_model_draws_the_same_random_numbers_and_recovers_from_rejection
     assert num_accepted == num_drafted > 80
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_free_drafts")
 @pytest.mark.parametrize("vocab_size", [24, 40])
 def test_a_draft_model_may_have_other_limits_or_fail(monkeypatch, caplog, vocab_size):

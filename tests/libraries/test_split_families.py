@@ -63,6 +63,7 @@ def plan(folder, *options):
     return CliRunner().invoke(app, ["plan", "--model", str(folder), *options])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", in_ci("gemma4-e", "gemma3n", "qwen4"))
 def test_all_gradients_equal_those_of_transformers(name, tmp_path):
     shards, whole = three_shards(tiny(name, tmp_path), trains_all=True), whole_model(name, tmp_path)
@@ -74,6 +75,7 @@ def test_all_gradients_equal_those_of_transformers(name, tmp_path):
     torch.testing.assert_close(found, expected, rtol=1e-3, atol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 @pytest.mark.parametrize("name", in_ci("gemma4-e"))
 def test_weights_in_16_bits_stay_compact(name, dtype, tmp_path, monkeypatch):
@@ -121,6 +123,7 @@ def test_the_trace_finds_state_that_is_passed_outside_of_arguments(tmp_path):
     assert (flow.cuts, flow.needs_tokens, any(flow.side_inputs)) == ((1, 3, 4), False, False)
 
 
+@pytest.mark.slow
 def test_the_check_covers_cuts_in_the_middle(tmp_path, monkeypatch):
     source, original = tiny("llama3.2", tmp_path), transformers.LlamaModel.forward
 
@@ -144,6 +147,7 @@ def test_the_check_covers_cuts_in_the_middle(tmp_path, monkeypatch):
     assert "cannot be split" in found["notes"][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", in_ci("granite4"))
 def test_full_size_configurations_are_planned(name, tmp_path):
     assert traits_of(full_size(name, tmp_path)).tiny.config != full_size(name, tmp_path).config
@@ -154,6 +158,7 @@ def test_full_size_configurations_are_planned(name, tmp_path):
     assert "this machine has only" in training["notes"][0]
 
 
+@pytest.mark.slow
 def test_cuts_of_a_full_size_model_have_their_true_width(tmp_path):
     size = split_size(full_size("gemma4-e", tmp_path), None, generates=True)
     assert size.cuts == {cut: 1536 + 256 * (35 - cut) for cut in (*range(14), 35)}

@@ -39,6 +39,7 @@ openai = pytest.importorskip("openai")
 TIGHT_BYTES = 1_900_000  # holds one wide block and the ends, but not two blocks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     ["llama", "qwen3", "mistral", "gemma3_text", "gpt2", "qwen3_moe", "gemma2", "bloom", "mamba"],
@@ -91,6 +92,7 @@ def test_responses_that_fill_the_context_survive_preemption(tmp_path):
         check(generate(cluster.engine, requests), tiny("gpt2", **size), requests)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, -1])
 def test_responses_continue_on_the_survivors(tmp_path, victim):
     with Cluster(saved(tmp_path), "abc").running(num_stages=3) as cluster:
@@ -132,6 +134,7 @@ def test_replicas_of_a_split_share_the_requests_and_replace_each_other(tmp_path)
         assert not cluster.faults
 
 
+@pytest.mark.slow
 def test_too_few_survivors_wait_and_name_the_missing_memory(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(memory, "RUNTIME_BYTES", 0)
     folder = saved(tmp_path, intermediate_size=4096)
@@ -168,6 +171,7 @@ def test_a_failed_batch_ends_only_the_running_requests(tmp_path):
         check(generate(cluster.engine), tiny())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lora", [2, None])
 def test_a_run_switches_to_newer_weights_between_responses(tmp_path, lora):
     old = save_run(tmp_path, lora)
@@ -237,7 +241,7 @@ def test_the_openai_client_streams_across_a_loss_and_is_told_about_an_outage(tmp
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_chat_command_runs_a_lora_run_on_agent_processes(tmp_path):
     save_run(tmp_path, 2)
     command = ["chat", str(tmp_path / "run"), "w2", "--json", "--max-tokens", "8"]

@@ -50,6 +50,7 @@ def on_one_device(root):
     return train(root)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_stages", "num_agents", "strategy"),
     [(3, 3, "a pipeline of 3 stages"), (2, 4, "2 pipelines of 2 stages")],
@@ -64,6 +65,7 @@ def test_a_split_trains_like_one_device(
     assert not events_of(result, "compression")
 
 
+@pytest.mark.slow
 def test_a_split_adapter_trains_like_one_device(root, threads):
     split = train(root, {"lora": 2, "stages": 2}, seed=5)
     assert_same_run(split, train(root, {"lora": 2}, seed=5))
@@ -76,6 +78,7 @@ def test_the_first_stage_runs_ahead_as_far_as_its_memory_was_planned(root, threa
     assert 1 < torch.tensor(changes).cumsum(0).max() <= max_in_flight(1)
 
 
+@pytest.mark.slow
 def test_parameter_groups_and_a_scheduler_by_epoch_survive_a_loss(root, threads):
     (root / "split_groups.py").write_text(
         "import torch\n"
@@ -89,6 +92,7 @@ def test_parameter_groups_and_a_scheduler_by_epoch_survive_a_loss(root, threads)
     assert_same_run(train(root, {"stages": 2}, **keys), train(root, **keys))
 
 
+@pytest.mark.slow
 def test_losses_in_every_phase_change_nothing_even_with_dropout(root, threads):
     undisturbed = train(root, {"stages": 1, **LORA})
     threads.counts.clear()
@@ -112,6 +116,7 @@ def run_out_of_memory(monkeypatch, fits):
     monkeypatch.setattr(CausalShard, "run_blocks", limited)
 
 
+@pytest.mark.slow
 def test_a_stage_that_runs_out_of_memory_repeats_the_steps_with_less(
     root, threads, on_one_device, monkeypatch
 ):
@@ -164,12 +169,14 @@ def test_a_run_that_is_stopped_without_agents_resumes_from_its_snapshot(
     assert_same_run(train(root, {"stages": 2}, stopped.folder), on_one_device)
 
 
+@pytest.mark.slow
 def test_a_run_resumes_from_one_device_on_a_split_and_back(root, threads, on_one_device):
     folder = train(root, until={"steps": 1}).folder
     train(root, {"stages": 3}, folder, until={"steps": 3})
     assert_same_run(train(root, resume=folder), on_one_device)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tolerance", "codec"), [(0.002, "int8"), (-1.0, "exact")])
 def test_slow_links_compress_unless_the_loss_changes(
     root, threads, on_one_device, monkeypatch, tolerance, codec
@@ -246,6 +253,7 @@ def test_a_whole_model_in_this_process_has_the_memory_limit(root):
     assert (limits, own_limit_bytes()) == ({2 * 10**9}, None)
 
 
+@pytest.mark.slow
 def test_finetune_never_loads_the_whole_model(root, threads, monkeypatch):
     monkeypatch.chdir(root)
     monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_pretrained", None)
@@ -260,7 +268,7 @@ def test_finetune_never_loads_the_whole_model(root, threads, monkeypatch):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_killed_process_changes_nothing(root, on_one_device, monkeypatch):
     monkeypatch.setattr(choose_trainer, "supervise_run", coordinate_here)  # It waits for `show`.
     pids = {}
@@ -276,6 +284,7 @@ def test_a_killed_process_changes_nothing(root, on_one_device, monkeypatch):
     assert_same_run(result, on_one_device)
 
 
+@pytest.mark.slow
 def test_a_deployment_is_sized_for_a_shard_without_any_weights(root, tmp_path):
     byte_tokenizer(None).save_pretrained(tmp_path / "7b")
     transformers.LlamaConfig(dtype="bfloat16").save_pretrained(tmp_path / "7b")
@@ -289,7 +298,7 @@ def test_a_deployment_is_sized_for_a_shard_without_any_weights(root, tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("deploy", [deployed.train_with_kubernetes, deployed.train_with_slurm])
 def test_generated_commands_train_like_one_device(root, on_one_device, tmp_path, deploy):
     (root / "job.yaml").write_text(dump_job(job_of(root, {"stages": 2})))

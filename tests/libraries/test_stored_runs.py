@@ -6,7 +6,7 @@ from tests.support import stored_runs
 
 pytest.importorskip("transformers")
 
-SLOW = [pytest.mark.processes, pytest.mark.long]
+SLOW = [pytest.mark.processes, pytest.mark.slow]
 
 
 @pytest.mark.parametrize(
@@ -23,6 +23,7 @@ def test_predictions_are_the_same(tmp_path, monkeypatch, project, run, inputs):
     stored_runs.check_predictions(run, inputs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("project", "run"),
     [("post", "dpo"), ("post", "grpo"), ("post", "taught"), ("stages", "second")],
@@ -50,6 +51,7 @@ def test_a_job_resumes(desk, monkeypatch, project, run, limit, num_steps):
     stored_runs.check_resuming(run, limit, num_steps)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_trainer_script_resumes(desk):
     stored_runs.copy_project("trainer", desk.folder)
@@ -60,7 +62,7 @@ def test_a_trainer_script_resumes(desk):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_keras_script_resumes(desk, monkeypatch):
     monkeypatch.setenv("KERAS_BACKEND", "torch")
     stored_runs.copy_project("keras", desk.folder)

@@ -50,6 +50,7 @@ def run(*arguments):
     return CliRunner().invoke(app, [*arguments])
 
 
+@pytest.mark.slow
 def test_the_chosen_options_reach_every_use_of_the_run():
     summary, screen = finetune("--full", "--lr=0.02", "--steps=40", "--agents=1")
     assert screen.count("enable_thinking=false") == 1
@@ -67,6 +68,7 @@ def test_the_chosen_options_reach_every_use_of_the_run():
     assert as_trained["test_loss"] < 0.1 < thinking["test_loss"]
 
 
+@pytest.mark.slow
 def test_the_system_prompt_reaches_every_use_of_the_run():
     summary, _ = finetune(*QUICK, "--system-prompt=Be 简短.", "--validation=chats.jsonl")
     assert run("export", "chats", "--to=huggingface", "--out=out").exit_code == 0
@@ -82,6 +84,7 @@ def test_the_system_prompt_reaches_every_use_of_the_run():
     )
 
 
+@pytest.mark.slow
 def test_a_job_without_options_gets_them_too():
     finetune("--dry-run", *QUICK)
     result = run("train", "chats.yaml", "--set=task.template_options={}")
@@ -91,6 +94,7 @@ def test_a_job_without_options_gets_them_too():
     assert opening(open_model("chats")) == OFF
 
 
+@pytest.mark.slow
 def test_a_resumed_run_keeps_the_options_that_the_user_has_set():
     options = {"steps": 1, "agents": 1, "template_options": {"enable_thinking": True}}
     coterie.finetune("base", "chats.jsonl", **options, show=lambda event: None)
@@ -100,12 +104,14 @@ def test_a_resumed_run_keeps_the_options_that_the_user_has_set():
     assert "cannot change when a run resumes" in result["error"]
 
 
+@pytest.mark.slow
 def test_a_run_with_a_former_data_version_is_served_as_before():
     finetune(*QUICK, "--set=task.data_version=2")
     assert finetune("--steps=2", "--agents=1", "--resume")[0]["steps"] == 2
     assert open_model("chats").tokenizer.chat_template == THINKS
 
 
+@pytest.mark.slow
 def test_a_resumed_run_keeps_its_date():
     Path("base/chat_template.jinja").write_text(DATED)
     assert "keep 2020-02-03" in finetune(*QUICK, "--set=task.template_date=2020-02-03")[1]

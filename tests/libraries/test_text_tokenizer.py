@@ -64,6 +64,7 @@ def library(kind, side="right"):
     return tokenizer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("side", ["right", "left"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_text_gets_the_tokens_of_its_library(kind, side):
@@ -78,6 +79,7 @@ def test_a_text_gets_the_tokens_of_its_library(kind, side):
         assert len(bounded.bounded(TEXTS[name] * 100, LIMIT)) < 2000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_longer_text_of_a_pair_keeps_the_odd_token(kind, monkeypatch):
     for name in ("MARGIN_CHARS", "RUN_CHARS"):  # The library needs quadratic memory for long pairs.

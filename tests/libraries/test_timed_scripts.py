@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from tests.libraries.forked_runs import Runs
 
 pytest.importorskip("accelerate", reason="make test-libraries installs it")
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SCRIPT = "counting.py"
 NUM_TRAIN = 323
 WHOLE = "--strategy=chain(Timed(4, batch=8), Reduce(), Outer(1.0))"

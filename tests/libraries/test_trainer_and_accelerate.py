@@ -12,7 +12,6 @@ from tests.support.refusals import refusal
 
 pytest.importorskip("accelerate", reason="make test-libraries installs it")
 pytestmark = pytest.mark.processes
-long = pytest.mark.long
 TRAINER, ACCELERATE = "with_trainer.py", "with_accelerate.py"
 EVALUATED = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "save_total_limit": 2}
 BEST = {**EVALUATED, "load_best_model_at_end": True, "patience": 2, "num_train_epochs": 9}
@@ -23,6 +22,7 @@ def runs(desk: Any) -> Runs:
     return Runs(desk)
 
 
+@pytest.mark.slow
 def test_trainer_stops_early_and_loads_the_best_model_although_the_saving_agent_dies(runs: Runs):
     runs.compare(TRAINER, {**BEST, "kills": ["shared"]})
     state = json.loads((runs.shared / "trainer_state.json").read_text())
@@ -30,14 +30,15 @@ def test_trainer_stops_early_and_loads_the_best_model_although_the_saving_agent_
     assert "global batch size of 10 (2 accumulated batches of 5)" in str(runs.events())
 
 
-@pytest.mark.parametrize("own_loss", [False, pytest.param(True, marks=long)])
+@pytest.mark.slow
+@pytest.mark.parametrize("own_loss", [False, True])
 def test_accelerate_repeats_the_step_in_which_the_main_process_dies(runs: Runs, own_loss: bool):
     runs.compare(ACCELERATE, {"kills": [4], "own_loss": own_loss})
     assert ("a second time" in str(runs.events())) == own_loss
     assert "gathers or reduces" not in str(runs.events())
 
 
-@long
+@pytest.mark.slow
 def test_accelerate_agents_follow_one_plateau_schedule_and_warn_of_partial_metrics(runs: Runs):
     runs.compare(
         ACCELERATE, {"plateau": True, "epochs": 3}, "--set", "loss_reduction=mean", num_agents=2
@@ -46,7 +47,7 @@ def test_accelerate_agents_follow_one_plateau_schedule_and_warn_of_partial_metri
     assert "gathers or reduces at with_accelerate.py" in str(runs.events())
 
 
-@long
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_trainer_repeats_a_cut_step_whose_loss_has_changed(runs: Runs, accumulate: int):
     options = {"model": "bert", "max_steps": 104, "changes_at": 100, "learning_rate": 0.01}
@@ -55,13 +56,13 @@ def test_trainer_repeats_a_cut_step_whose_loss_has_changed(runs: Runs, accumulat
     assert "Agents train on whole micro-batches" in str(runs.events())
 
 
-@long
+@pytest.mark.slow
 def test_a_learning_rate_that_only_the_main_process_changes_is_reported(runs: Runs):
     runs.together(ACCELERATE, {"decay_on_main": True}, num_agents=2)
     assert "their weights would diverge" in str(runs.events())
 
 
-@long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "options"),
     [
@@ -96,7 +97,7 @@ def test_the_result_equals_the_plain_one(runs: Runs, script: str, options: dict[
     runs.compare(script, options, "--set", "loss_reduction=mean")
 
 
-@long
+@pytest.mark.slow
 @pytest.mark.parametrize(("script", "step"), [(TRAINER, 4), (ACCELERATE, 1)])
 def test_a_checkpoint_from_within_an_epoch_resumes_as_it_does_alone(runs: Runs, script, step):
     options = {"save_steps": 4, "num_train_epochs": 3}
@@ -105,7 +106,7 @@ def test_a_checkpoint_from_within_an_epoch_resumes_as_it_does_alone(runs: Runs, 
     runs.compare(script, {**options, "resume": str(earlier / f"checkpoint-{step}")})
 
 
-@long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "options"),
     [
@@ -122,7 +123,7 @@ def test_an_agent_that_has_returned_saves_the_plain_result(runs: Runs, script, o
     runs.compare(script, {**options, **epochs, "kills": [5, 56]}, num_agents=2, num_restarts=1)
 
 
-@long
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [TRAINER, ACCELERATE])
 def test_a_stopped_run_resumes(runs: Runs, script: str):
     runs.alone(script, {})
@@ -132,7 +133,7 @@ def test_a_stopped_run_resumes(runs: Runs, script: str):
     assert runs.weight_difference() < 1e-5
 
 
-@long
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [[], [4]])
 def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[int]):
     options = {**EVALUATED, "max_steps": 7, "kills": kills}
@@ -142,23 +143,14 @@ def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[in
     assert ("are not trained" in str(runs.events())) == bool(kills)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "options", "flag", "message"),
     [
         (TRAINER, {"deepspeed": "zero.json"}, "--exact", "(`deepspeed`)"),
-        pytest.param(
-            TRAINER,
-            {},
-            "--strategy=dylu(2)",
-            refusal("counted-steps/strategy"),
-            marks=long,
-        ),
-        pytest.param(
-            ACCELERATE, {"resume": ".", "breaks": True}, "--exact", "load_state after", marks=long
-        ),
-        pytest.param(
-            ACCELERATE, {"unprepared": True}, "--exact", "accelerator.prepare", marks=long
-        ),
+        (TRAINER, {}, "--strategy=dylu(2)", refusal("counted-steps/strategy")),
+        (ACCELERATE, {"resume": ".", "breaks": True}, "--exact", "load_state after"),
+        (ACCELERATE, {"unprepared": True}, "--exact", "accelerator.prepare"),
     ],
 )
 def test_unsupported_scripts_are_refused_before_a_step(runs: Runs, script, options, flag, message):

@@ -12,7 +12,6 @@ pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(not find_spec("trl"), reason="make test-libraries installs it"),
 ]
-long = pytest.mark.long
 SFT, DPO, GRPO = "with_sft.py", "with_dpo.py", "with_grpo.py"
 EVALUATED = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4}
 
@@ -28,6 +27,7 @@ def model(tmp_path):
     return {"folder": save_with_words(llama(), tmp_path / "model")}
 
 
+@pytest.mark.slow
 def test_sft_gives_the_plain_weights_although_the_main_process_dies(runs, model):
     runs.compare(SFT, {**model, **EVALUATED, "kills": [7]}, num_agents=2)
 
@@ -39,7 +39,7 @@ def test_trials_of_the_loss_do_not_count_as_trained_tokens(runs, model):
     assert 0 < shared[0] <= plain[0]
 
 
-@long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{"lora": True}, {"packing": True, "max_length": 16, "per_device_train_batch_size": 2}],
@@ -54,19 +54,19 @@ def test_dpo_gives_the_plain_adapter_although_the_main_process_dies(runs, model)
     runs.compare(DPO, {**model, **EVALUATED, "lora": True, "beta": 0.5, "kills": [7]}, num_agents=2)
 
 
-@long
+@pytest.mark.slow
 def test_dpo_keeps_batches_whole_for_a_loss_that_sorts_them(runs, model):
     options = {"loss_type": "aot", "precompute_ref_log_probs": True}
     runs.compare(DPO, model | options, num_agents=3)
 
 
-@long
+@pytest.mark.slow
 def test_an_agent_that_returns_to_dpo_receives_the_moving_reference_model(runs, model):
     options = {"sync_ref_model": True, "ref_model_sync_steps": 2, "num_train_epochs": 12}
     runs.compare(DPO, {**model, **options, "kills": [5, 50]}, num_agents=2, num_restarts=1)
 
 
-@long
+@pytest.mark.slow
 def test_grpo_switches_to_real_ranks_and_resumes_after_a_rank_dies(runs, model):
     options = {"num_generations": 4, "max_steps": 5, "save_steps": 2, "kills": [3]}
     runs.compare_ranks(GRPO, model | options)

@@ -81,6 +81,7 @@ def image_model(reader):
     (folder / "preprocessor_config.json").write_text(json.dumps(processor))
 
 
+@pytest.mark.slow
 def test_fine_tuning(reader, language_model):
     reader.run("coterie examples")
     reader.run("python")
@@ -96,6 +97,7 @@ def test_fine_tuning(reader, language_model):
     finish(run)
 
 
+@pytest.mark.slow
 def test_rewards(reader, language_model):
     reader.run("python")
     assert re.search(r"sample +What is \d+ \+ \d+\? →", reader.run("coterie finetune", "--steps 1"))
@@ -106,6 +108,7 @@ def test_rewards(reader, language_model):
     assert re.search(r"roles .*laptop", finish(run))
 
 
+@pytest.mark.slow
 def test_batch_inference(reader, language_model, tmp_path):
     from tests.libraries.sentence_models import save
 
@@ -124,6 +127,7 @@ def test_batch_inference(reader, language_model, tmp_path):
     assert json.loads(Path("answers.jsonl").read_text())["finish_reason"]
 
 
+@pytest.mark.slow
 def test_tables(reader):
     rows = [
         f"{age},{job},{'high' if age > 45 else 'low'}"
@@ -137,6 +141,7 @@ def test_tables(reader):
     assert '"probability"' in reader.request(reader.start("coterie serve"))
 
 
+@pytest.mark.slow
 def test_pytorch_script(reader):
     assert "epoch 4: accuracy" in reader.run("python")
     assert "epoch 4: accuracy" in reader.run("coterie run --speeds")
@@ -147,6 +152,7 @@ def test_pytorch_script(reader):
     assert list(Path("runs").glob("*/best.safetensors"))
 
 
+@pytest.mark.slow
 def test_trainer_script(reader):
     outputs = [reader.run("python")]
     shutil.rmtree("classifier")
@@ -157,6 +163,7 @@ def test_trainer_script(reader):
     assert "agent-1" in reader.run("coterie explain")
 
 
+@pytest.mark.slow
 def test_second_machine(reader):
     reader.run("coterie examples")
     run = reader.start("coterie train")
@@ -184,7 +191,7 @@ def test_pool(reader):
     assert "exactly once" in reader.run("coterie audit")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_readme(reader, language_model):
     (block,) = (each for each in blocks(reader.page, "sh") if each.startswith("coterie pool"))
     reader.remaining = block.splitlines()
@@ -206,6 +213,7 @@ def test_readme(reader, language_model):
     assert '"finish_reason"' in reader.curl(line)
 
 
+@pytest.mark.slow
 def test_split_model(reader, language_model):
     reader.run("coterie examples")
     reader.run("python")
@@ -219,6 +227,7 @@ def test_split_model(reader, language_model):
     assert "laptop holds" in server.output
 
 
+@pytest.mark.slow
 def test_images(reader, image_model):
     for folder in ("photos", "more_photos"):
         write_images(folder, ["cat", "dog"])
@@ -232,6 +241,7 @@ def test_images(reader, image_model):
     assert "cat.jpg" in reader.request(reader.start("coterie serve"))
 
 
+@pytest.mark.slow
 def test_federation(reader):
     reader.run("coterie examples")
     assert "accuracy" in reader.run("coterie federate")
@@ -245,6 +255,7 @@ def test_federation(reader):
     assert "malignant," in reader.run("coterie predict")
 
 
+@pytest.mark.slow
 def test_reinforcement(reader):
     reader.run("coterie train", "--set until.steps=4")
     assert "over 100 episodes" in reader.run("coterie evaluate")

@@ -168,6 +168,7 @@ async def replica(source, link):
     check_loaded(source, app.model.module.state_dict())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("receive", "save"),
     [

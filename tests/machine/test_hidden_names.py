@@ -24,6 +24,7 @@ from tests.support.private_names import CORE, GROUP_METHODS, cases, check_hidden
 c10d = dist.distributed_c10d
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("uses", "name"), cases(CORE))
 def test_a_hidden_name_gives_the_right_result_or_an_error(uses, name, monkeypatch):
     if uses.library == "ray":

@@ -143,7 +143,7 @@ def job(machine, passed):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("install", [job, pool_add])
 @pytest.mark.parametrize("case", CASES)
 def test_only_the_machines_own_index_is_asked(tmp_path, index, machine, install, case):
@@ -157,7 +157,7 @@ def test_only_the_machines_own_index_is_asked(tmp_path, index, machine, install,
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_an_added_machine_has_the_settings_of_its_login_shell(tmp_path, index, machine):
     profile = f"echo Welcome; export PIP_INDEX_URL={index.url}"
     write(tmp_path, {"home/.profile": profile, "base/pip.conf": "[global]\ntimeout = 30"})
@@ -168,7 +168,7 @@ def test_an_added_machine_has_the_settings_of_its_login_shell(tmp_path, index, m
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_passed_index_replaces_that_of_the_other_installer(index, machine):
     own = {"UV_DEFAULT_INDEX": f"{index.url}/old"}
     result = pool_add(machine, {"PIP_INDEX_URL": index.url}, own)

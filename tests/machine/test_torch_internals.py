@@ -100,6 +100,7 @@ assert graphs and weight.item() == before - 0.5
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_an_agent_loads_the_compiler_only_for_who_compiles():
     subprocess.run([sys.executable, "-c", PROGRAM], check=True)

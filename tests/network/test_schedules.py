@@ -58,6 +58,7 @@ def test_a_pause_that_has_not_ended_counts():
     assert schedules.longest_gap_s([0.0, 2.0, 3.0, 50.0], 1.0, 10.0) == 7.0
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(bool(WHY), reason=f"No isolated testbed can be built here: {WHY}")
 def test_training_survives_a_new_address(tmp_path):
@@ -66,7 +67,7 @@ def test_training_survives_a_new_address(tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.skipif(bool(WHY_NO_NAT), reason=f"No NAT can be built here: {WHY_NO_NAT}")
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_a_seeded_schedule_passes(workload, tmp_path):

@@ -339,6 +339,7 @@ def kinds_of_many(*kinds: tuple[str, int, float, float]) -> Cluster:
     return Cluster(machines=machines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kinds",
     [

@@ -13,6 +13,7 @@ from coterie.sync.parser import parse
 from tests.support.coordinator_harness import SCRIPT_JOB
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exact", [False, True])
 def test_auto_is_exact_or_says_once_that_it_is_not(harness, exact):
     h = harness(until={"epochs": 1e5}, strategy="auto", exact=exact)

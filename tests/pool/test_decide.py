@@ -283,7 +283,7 @@ def test_the_laws_hold_on_random_pools(seed):
         check_laws(*random_pool(rng, rng.randint(1, 8), rng.randint(1, 7)))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_laws_hold_on_a_large_pool():
     check_laws(*random_pool(random.Random(0), 1000, 200))
 

@@ -16,7 +16,7 @@ from tests.support.desk import JOB, TASK
 from tests.support.private_network import CODE, private_network
 from tests.support.timed_runs import check_timed_run, delivered_loss, write_long_job
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 NUM_EPOCHS = 6
 PLAIN_SCRIPT = """

@@ -19,7 +19,7 @@ from tests.support.habits import HABITS
 from tests.support.paused_pool import PausedPool, until
 from tests.support.private_network import CODE, private_network
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 # A machine runs one job at a time, so a job at home overlaps with one on an empty machine.
 COLUMNS = {

@@ -96,7 +96,13 @@ def site(tmp_path):
         yield Site(*hosts)
 
 
-@pytest.mark.parametrize("kind", [pytest.param("script", marks=pytest.mark.smoke), "shell"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param("script", marks=pytest.mark.smoke),
+        pytest.param("shell", marks=pytest.mark.slow),
+    ],
+)
 def test_an_empty_machine_gives_the_direct_result_and_no_secret_is_stored(site, kind):
     expected = site.submit(kind, *CONSENT)
     site.join()
@@ -111,6 +117,7 @@ def test_an_empty_machine_gives_the_direct_result_and_no_secret_is_stored(site, 
                     assert SECRET.encode() not in path.read_bytes(), path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", COMMANDS)
 def test_without_consent_a_job_stays_at_home_and_the_queue_says_why(site, kind):
     expected = site.submit(kind)
@@ -125,7 +132,9 @@ def test_without_consent_a_job_stays_at_home_and_the_queue_says_why(site, kind):
     ("kind", "fault"),
     [
         pytest.param("shell", "power", marks=pytest.mark.smoke),
-        *(("script", "pause"), ("shell", "pause"), ("script", "power")),
+        pytest.param("script", "pause", marks=pytest.mark.slow),
+        pytest.param("shell", "pause", marks=pytest.mark.slow),
+        pytest.param("script", "power", marks=pytest.mark.slow),
     ],
 )
 def test_a_job_that_loses_its_machine_starts_again_with_its_first_files(site, kind, fault):
@@ -143,7 +152,7 @@ def test_a_job_that_loses_its_machine_starts_again_with_its_first_files(site, ki
     assert files_in(site.desk.folder) == expected
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["run", "python"])
 def test_cancel_ends_a_job_that_ignores_sigterm(site, program):
     lines = ["import os, signal, time", "signal.signal(signal.SIGTERM, signal.SIG_IGN)"]
@@ -157,6 +166,7 @@ def test_cancel_ends_a_job_that_ignores_sigterm(site, program):
     assert not Path("/proc", pid.read_text(), "exe").exists()
 
 
+@pytest.mark.slow
 def test_a_command_fails_with_its_exit_code(site):
     site.desk.run("submit", "sh", "-c", "echo once >> log.txt; echo broken; exit 3")
     site.join()
@@ -165,6 +175,7 @@ def test_a_command_fails_with_its_exit_code(site):
     assert (site.desk.folder / "log.txt").read_text() == "once\n"
 
 
+@pytest.mark.slow
 def test_a_task_that_looks_for_a_file_at_home_runs_there_and_is_served(site):
     probe = "\nimport os\nHAS_WEIGHTS = os.path.exists('weights.pt')\n"
     site.write({"shop.py": TASK + probe, "job.yaml": yaml.safe_dump(JOB), "weights.pt": "1"})
@@ -193,7 +204,7 @@ def ended(site, name):
     return next((each.state, each.reason) for each in site.queue.entries() if each.name == name)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_later_job_reads_the_paths_of_an_earlier_one_or_fails(site):
     reads = {
         "text": "open('manifest.txt').read()",
@@ -219,7 +230,7 @@ def test_a_later_job_reads_the_paths_of_an_earlier_one_or_fails(site):
     assert (state, "which the job prepare has left" in reason) == ("failed", True)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["python", "run"])
 def test_only_a_job_that_reads_an_earlier_log_or_a_variable_stays_at_home(site, program):
     site.write({"first.py": "open('first.log', 'w').write('1')"})
@@ -246,7 +257,7 @@ def test_only_a_job_that_reads_an_earlier_log_or_a_variable_stays_at_home(site, 
     assert written == ["['first.log']", "3"]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["python", "run"])
 @pytest.mark.parametrize("filtering", ["on", "off"])
 def test_the_example_has_no_note_on_another_machine(site, program, filtering):

@@ -221,7 +221,7 @@ def test_an_end_is_notified_once_and_a_hanging_command_is_killed(queue, monkeypa
 
 @needs_sh
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_real_chain_is_retried_and_notified_across_a_kill(queue, desk, tmp_path_factory):
     told = tmp_path_factory.mktemp("notify") / "told"
     Path("log.txt").write_text("old\n")
@@ -242,7 +242,7 @@ def test_a_real_chain_is_retried_and_notified_across_a_kill(queue, desk, tmp_pat
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_direct_run_and_its_server_stop_and_resume(queue, desk):
     training = desk.start("train", desk.job(agents=None, until={"epochs": 10**6}))
     desk.await_event(lambda event: event["kind"] == "progress")

@@ -235,6 +235,7 @@ def test_a_job_does_not_take_another_run_in_its_folder_for_its_own(make_pool):
     assert "Another run has taken" in pool.entry("job").reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_every_job_ends_once_whatever_is_killed(make_pool, seed):
     rng = random.Random(seed)

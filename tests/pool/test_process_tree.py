@@ -170,7 +170,7 @@ def test_the_time_of_earlier_starts_counts_until_the_job_is_resumed(tmp_path, mo
 
 @needs_linux
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_job_object_holds_a_daemon_without_its_variables(tmp_path):
     variables = os.environ | {"PYTHONPATH": like_windows.python_path(tmp_path)}
     command = [sys.executable, process_checks.__file__, "check_daemons"]
@@ -179,7 +179,7 @@ def test_a_job_object_holds_a_daemon_without_its_variables(tmp_path):
 
 @needs_linux
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variables", "folder", "has_limit", "is_named"),
     [
@@ -216,7 +216,7 @@ def test_a_process_that_may_be_the_job_s_is_named(
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_job_at_home_names_what_a_service_still_runs_in_its_workspace(site):
     (site.desk.folder / "main.sh").write_text("pwd -P > place; until [ -e go ]; do sleep 0.1; done")
     site.desk.run("submit", "sh", "main.sh")
@@ -255,7 +255,7 @@ def site(tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["python", "run", "run --script-mode=real-ranks --ranks=1"])
 def test_a_job_waits_for_its_processes_across_a_restart_of_the_pool(site, program):
     site.desk.run("submit", "--input", ".", *program.split(), "main.py", "go")
@@ -279,7 +279,7 @@ def test_a_job_waits_for_its_processes_across_a_restart_of_the_pool(site, progra
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["python", "run"])
 def test_a_time_limit_ends_all_processes_and_delivers_what_they_saved(site, program):
     site.desk.run("submit", "--time-limit", "45s", program, "main.py", "never")
@@ -293,7 +293,7 @@ def test_a_time_limit_ends_all_processes_and_delivers_what_they_saved(site, prog
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_script_whose_background_is_lost_in_a_reboot_is_not_done(site):
     site.desk.run("submit", "run", "main.py", "never")
     site.desk.run("pause", "--end")

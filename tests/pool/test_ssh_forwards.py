@@ -8,7 +8,7 @@ from coterie.machine.on_host import MARK
 from tests.support.private_network import private_network
 from tests.support.ssh_hosts import SSHD, set_users
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 USER_CONFIG = """
 Include "more settings/*"
 Host laptop

@@ -9,7 +9,7 @@ from coterie.runs.log.event_log import read
 from tests.support.private_network import CODE, SOURCES
 from tests.support.ssh_hosts import processes, reboot, ssh_network
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 RELEASE_0_16_1 = "558143ec"
 
 

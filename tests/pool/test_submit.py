@@ -221,6 +221,7 @@ def test_an_unusable_queue_is_named_and_left_as_it_is(project):
     assert sorted(each.name for each in Path("runs").iterdir()) == ["small", "small.code"]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_python_submits_commands_and_jobs(project):
     job = coterie.submit(coterie.load_job("job.yaml"), "--epochs", 2, priority="high")

@@ -278,7 +278,7 @@ def test_a_command_needs_a_score_file_and_that_file_must_be_in_the_project(optio
         sweep_script(**options)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_search_survives_restarts_and_closes_in_on_the_best_value():
     command(SEARCH.format(16))
     errors = []

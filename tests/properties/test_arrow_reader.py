@@ -62,6 +62,7 @@ def described(table):
     return table.names, [*table.rows], [*table.line_numbers], table.notes, table.separator
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_arrow_gives_the_same_rows_lines_and_warnings(seed, monkeypatch):
     rng, num_read = random.Random(seed), 0

@@ -318,6 +318,7 @@ def test_all_recipes_and_collectives_are_tested_here() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "num", "silent"), list(ids(CASES)))
 def test_collectives_equal_the_reference(strategy: Strategy, num: int, silent: int | None) -> None:
     weights = weights_of(strategy, num, silent)
@@ -353,6 +354,7 @@ def test_collectives_equal_the_reference(strategy: Strategy, num: int, silent: i
             torch.testing.assert_close(found_K, repacked(context, expected_K), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 @every_case
 def test_results_are_equal_on_all_members_to_the_bit(
     strategy: Strategy, num: int, silent: int | None
@@ -370,6 +372,7 @@ def test_results_are_equal_on_all_members_to_the_bit(
         assert {m for m, w in first.weights.items() if w > 0} == {m for m in weights if weights[m]}
 
 
+@pytest.mark.slow
 @every_case
 def test_payloads_have_num_bytes(strategy: Strategy, num: int, silent: int | None) -> None:
     fragments = strategy.local_steps.fragments if strategy.local_steps else 1
@@ -429,6 +432,7 @@ def test_a_round_without_contributions_fails_on_all_members(strategy: Strategy) 
         play_round(strategy, dict.fromkeys(MEMBERS, 0.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", PEER_TO_PEER, ids=repr)
 def test_collectives_modify_no_input_and_can_be_repeated(strategy: Strategy) -> None:
     weights = weights_of(strategy, 5, None)
@@ -463,6 +467,7 @@ def total_residual(strategy: Strategy, memory: Memories, share: float, own_part:
     return residual_N
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "num", "silent"),
     ids(

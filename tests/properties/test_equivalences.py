@@ -292,6 +292,7 @@ def test_eight_bits_with_feedback_learn_like_thirty_two() -> None:
     assert packed == pytest.approx(dense, rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("left", "right"),
     [

@@ -76,6 +76,7 @@ def with_changes(data: st.DataObject, document: Any) -> Any:
 # -- job and cluster files ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @few
 @given(data=st.data())
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.parent.name)
@@ -89,6 +90,7 @@ def test_files_with_other_values_are_read_or_refused(path: Path, data: st.DataOb
             assert isinstance(validate_cluster(document, "cluster.yaml"), Cluster)
 
 
+@pytest.mark.slow
 @few
 @given(data=st.data())
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.parent.name)

@@ -217,6 +217,7 @@ def test_updates_are_not_modified(transform: Transform) -> None:
     assert torch.equal(delta_N, random(1, scale=100.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transform", BOUNDED, ids=repr)
 @pytest.mark.parametrize("scale", [1.0, 1e30, 1e-3, 3e-8, 1e-41, 0.0])
 def test_results_stay_within_the_bound(transform: Transform, scale: float) -> None:
@@ -315,6 +316,7 @@ def test_packing_never_enlarges_a_large_model(pack: Pack) -> None:
     assert 0 < pack.num_bytes(layout) <= 4 * layout.size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pack", [p for p in FEEDBACKS if isinstance(p.codec, Codec)], ids=repr)
 def test_sent_values_and_residual_add_up_to_the_updates(pack: ErrorFeedback) -> None:
     produced_N, sent_N = torch.zeros(NUM), torch.zeros(NUM)

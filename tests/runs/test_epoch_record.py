@@ -18,6 +18,7 @@ def values(run, kind, field):
     return [event[field] for event in read(run.folder / "events.jsonl") if event["kind"] == kind]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "task", [TASK, {**TASK, "blocks": ".", "stages": 2}], ids=["one device", "split"]
 )

@@ -20,6 +20,7 @@ process.main(sys.argv[1], pathlib.Path(sys.argv[2]))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "silence_s", "reason"),
     [

@@ -23,6 +23,7 @@ log.write("5"), log.close()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform == "win32", reason="It uses the shell.")
 def test_the_set_up_of_a_returning_script_changes_no_file(tmp_path):

@@ -155,6 +155,7 @@ def test_later_versions_replace_earlier_ones_after_a_resume(machines):
     assert not set_aside(m.top)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["desk", "pi"])
 def test_shards_follow_a_folder_that_rank_0_renames_or_deletes_after_a_barrier(machines, first):
     m = machines
@@ -427,7 +428,7 @@ def test_two_ranks_of_a_machine_can_try_the_same_rename(machines):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", ["laptop", "desk"])
 def test_results_that_stay_in_a_hidden_folder_of_another_machine_are_named(machines, machine):
     code = """
@@ -446,7 +447,7 @@ def test_results_that_stay_in_a_hidden_folder_of_another_machine_are_named(machi
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_what_other_programs_leave_in_a_hidden_folder_of_another_machine_is_named(machines):
     for name in (".data/rows.csv", "a/b/.last/model.pt"):
         (machines.laptop / name).parent.mkdir(parents=True)

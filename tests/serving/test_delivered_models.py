@@ -179,6 +179,7 @@ def test_random_constants_outside_the_state_dict():
     check_row("own", best_metrics(summary), Images("cats-held"), without=["onnx"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [255 / 50, 1])
 @pytest.mark.parametrize("key", ["collate", "predict"])
 def test_preprocessing_outside_the_transform(key, factor):
@@ -225,6 +226,7 @@ def test_separate_tasks():
         check_row(f"own/{task}", best_metrics(summary, task), held_out, without=without)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("strategy", ["diloco(3)", "local-sgd(3)", "all-reduce"])
 def test_two_agents_with_batch_norm(strategy):

@@ -94,6 +94,7 @@ def action_of(outputs):
     return outputs.get("action", outputs["output"]) if isinstance(outputs, dict) else outputs
 
 
+@pytest.mark.slow
 def test_load(run):
     model = coterie.load(run.folder, device="cpu")
     assert play(run, lambda inputs: model.action(*inputs.values()).numpy()) == run.printed
@@ -112,11 +113,13 @@ def test_load(run):
     assert total / 2 == run.printed
 
 
+@pytest.mark.slow
 def test_evaluate(run):
     result = command(f"evaluate {run.folder} --episodes 2 --json")
     assert json.loads(result.stdout)["return"] == run.printed
 
 
+@pytest.mark.slow
 def test_predict(run, tmp_path):
     def predict(batches):
         arrays = {name: np.concatenate([each[name] for each in batches]) for name in batches[0]}
@@ -135,6 +138,7 @@ def test_predict(run, tmp_path):
     assert play(run, lambda inputs: [actions.pop(0)]) == run.printed
 
 
+@pytest.mark.slow
 def test_serve(run):
     def act(inputs):
         body = json.dumps({"inputs": {name: each.tolist() for name, each in inputs.items()}})
@@ -178,6 +182,7 @@ def read_onnx(path, run):
     return with_state(run, partial(import_onnxruntime().InferenceSession(str(path)).run, None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "suffix", "read"),
     [

@@ -23,7 +23,7 @@ from tests.support.small_worlds import World
 PPO = partial(coterie.PPO, n_epochs=1, minibatches=1, width=8, num_environments=2, test_episodes=1)
 FORMS = [
     "serve",
-    *(pytest.param(each, marks=pytest.mark.long) for each in ("torch-export", "onnx")),
+    *(pytest.param(each, marks=pytest.mark.slow) for each in ("torch-export", "onnx")),
 ]
 
 

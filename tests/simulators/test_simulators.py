@@ -20,7 +20,7 @@ from coterie.training.policy_evaluator import repeat_evaluation
 from tests.support.commands import coterie as command
 from tests.support.http_server import serving
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 sumo = pytest.importorskip("sumo")
 NETS = Path(importlib.util.find_spec("sumo_rl").origin).with_name("nets")
 CROSSING = NETS / "single-intersection" / "single-intersection"

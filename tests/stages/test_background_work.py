@@ -73,6 +73,7 @@ def slow_checkpoint(threads, monkeypatch, request):
     monkeypatch.setattr(StageCosts, "stage", lambda *a: replace(stage(*a), copies_state=copies))
 
 
+@pytest.mark.slow
 def test_a_checkpoint_holds_the_step_at_which_it_began(
     slow_checkpoint, assert_undisturbed, tmp_path
 ):
@@ -80,6 +81,7 @@ def test_a_checkpoint_holds_the_step_at_which_it_began(
     assert_undisturbed(train(tmp_path, SPLIT, first.folder / "checkpoints/step-1", **KEYS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "moment", [("hold_state", 2), ("read", 2), ("release_state", 2), ("step", 4), ("step", 10)]
 )
@@ -91,6 +93,7 @@ def test_a_loss_at_any_moment_of_a_snapshot_changes_nothing(
     assert result.summary["kills_survived"] == 1
 
 
+@pytest.mark.slow
 def test_a_full_disk_only_warns(
     threads, slow_checkpoint, assert_undisturbed, tmp_path, monkeypatch
 ):

@@ -51,6 +51,7 @@ def test_stages_train_alike_when_their_direct_links_break(joined, on_one_device,
     assert "the coordinator relays" in " ".join(last["reasons"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [("load", 2), ("forward", 3), ("read", 1)])
 def test_a_machine_that_fails_is_set_aside_and_told(joined, on_one_device, tmp_path, capsys, fault):
     joined.faults[fault] = lambda name: [FULL_DISK]

@@ -20,6 +20,7 @@ from tests.stages.threads import use_threads
 from tests.support.own_model_runs import POINTS, TAGGER, assert_same, job_of, train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("task", "blocks"), [(TAGGER, "encoder.layers"), (POINTS, ".")])
 def test_a_split_that_is_resumed_trains_like_one_device(task, blocks, tmp_path, monkeypatch):
     use_threads(monkeypatch)
@@ -66,6 +67,7 @@ def test_the_printed_code_loads_tied_weights(tmp_path, monkeypatch):
     torch.testing.assert_close(names["model"].state_dict(), expected)
 
 
+@pytest.mark.slow
 def test_dropout_and_augmentation_are_repeated_after_a_failure(tmp_path, monkeypatch):
     threads = use_threads(monkeypatch)
     model = {"call": "own_models:Tagger", "with": {"dropout": 0.2}}

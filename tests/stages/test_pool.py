@@ -173,7 +173,7 @@ def test_an_unclear_amount_of_memory_is_refused(size):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_frozen_agent_is_lost_and_restarts_with_its_limit(monkeypatch):
     monkeypatch.setattr("coterie.stages.open_pool.NUM_FROZEN_CHECKS", 1)
 

@@ -56,7 +56,7 @@ def test_drift_is_undone_once_it_is_large_enough(run):
     assert not events_of(result, "disagreement")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_stage_with_another_library_gives_a_warning(run, monkeypatch):
     versions = iter(["0.18.0", "0.18.1", "0.18.0", "0.17.0"])
     monkeypatch.setattr(stage, "loaded_libraries", lambda: {"peft": next(versions)})

@@ -1,9 +1,8 @@
 """A pytest plugin that fails a run whose tests were skipped for a reason that can be removed.
 
-It is active with `--strict-skips`, and if `.ci/parts` sets SKIPS_FILE to receive the other skips.
+It is active with `--strict-skips`, which the nightly run and a release use.
 """
 
-import os
 import re
 
 import pytest
@@ -28,8 +27,7 @@ def is_lasting(reason):
 
 
 class Skips:
-    def __init__(self, skips_file):
-        self._skips_file = skips_file
+    def __init__(self):
         self._reasons = {}
 
     def pytest_runtest_logreport(self, report):
@@ -40,8 +38,6 @@ class Skips:
 
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self, session):
-        with open(self._skips_file, "a", encoding="utf-8") as file:
-            file.writelines(f"{name}\n" for name in sorted(self._reasons))
         for name, reason in sorted(self._reasons.items()):
             if not is_lasting(reason):
                 print(
@@ -58,6 +54,5 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    skips_file = os.environ.pop("SKIPS_FILE", None)  # A test's own pytest must not write to it.
-    if (skips_file or config.option.strict_skips) and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(Skips(skips_file or os.devnull))
+    if config.option.strict_skips and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Skips())

@@ -19,7 +19,7 @@ from tests.support.readme_steps import (
     write_language_model,
 )
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 DDP_SCRIPT = """
 import platform, shop, torch, torch.distributed as dist

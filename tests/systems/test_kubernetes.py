@@ -34,7 +34,7 @@ TIMEOUT_S = 400
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.long,
+    pytest.mark.slow,
     pytest.mark.skipif(not FOLDER, reason="needs the cluster of tests/systems/kubernetes.sh"),
 ]
 

@@ -41,7 +41,7 @@ with open(f"seen-{torch.distributed.get_rank()}.txt", "w") as file:
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.long,
+    pytest.mark.slow,
     pytest.mark.skipif(not FOLDER, reason="needs the programs of tests/systems/slurm.sh"),
 ]
 

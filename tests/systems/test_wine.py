@@ -26,7 +26,7 @@ from tests.support.readme_steps import (
 )
 from tests.support.source_tree import MODULES, dotted, nodes, tree
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 KILL = """
 import _winapi, psutil, sys

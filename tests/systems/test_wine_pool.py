@@ -19,7 +19,7 @@ from tests.support.started_job import read, write
 from tests.support.tutorial_reader import finish
 from tests.systems.wine_host import WineHost
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 REPORT = """
 import json, os, pathlib, sys

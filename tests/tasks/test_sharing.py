@@ -25,6 +25,7 @@ from tests.support.shared_datasets import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit_bytes", [1, 1 << 30])
 @pytest.mark.parametrize(
     "kind",

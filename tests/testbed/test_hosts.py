@@ -27,7 +27,7 @@ from coterie.machine.limits.throttle import can_throttle
 WHY = why_unshaped() or ("" if can_throttle() else "no control groups can be written")
 real = pytest.mark.skipif(bool(WHY), reason=f"no hosts can be made here: {WHY}")
 processes = pytest.mark.processes
-needs_idle_cores = pytest.mark.long  # CI runs other checks beside the tests with processes.
+needs_idle_cores = pytest.mark.slow  # CI runs other checks beside the tests with processes.
 
 DEADLINE_S = 10.0
 SILENCE_S = 0.2  # forty times the pause between two datagrams

@@ -148,6 +148,7 @@ def released_sum(monkeypatch, records, drawn, change=lambda net, hidden: hidden,
     return gradient * NUM_RECORDS / CLIP
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TASKS)
 def test_sensitivity_on_neighbouring_datasets(monkeypatch, name):
     generator, draw = torch.Generator().manual_seed(0), random.Random(0)

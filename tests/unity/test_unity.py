@@ -28,6 +28,7 @@ def test_the_manual_installs_what_this_part_installs():
     assert all(command in installed for command in commands)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "num_players", "is_discrete", "num_agents"),
     [("ppo", 1, True, 1), ("ppo", 1, False, 2), ("ippo", 2, True, 1), ("mappo", 2, False, 1)],

@@ -54,6 +54,7 @@ def test_paths_in_text_lead_into_the_project_and_then_into_the_next_workspace(is
     assert json.loads(Path("list.json").read_text()) == f"{Path.cwd()}/特征/0"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pack", [pickle.dumps, gzip.compress, zipped, lambda data: data.decode().encode("utf-32")]
 )

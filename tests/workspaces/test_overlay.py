@@ -86,6 +86,7 @@ def test_the_submitters_versions_are_added_above_the_base(provide, publish):
     assert version("mypy") != "1"
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("needed", ["torch==99", "coterie==99", "ours==99", "pydantic==1"])
 def test_protected_packages_are_not_installed_as_dependencies(provide, publish, needed):
@@ -95,6 +96,7 @@ def test_protected_packages_are_not_installed_as_dependencies(provide, publish, 
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_imports_are_tested(provide, publish):
     publish("plum", "1", code="raise OSError('wrong build')")

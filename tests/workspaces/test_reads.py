@@ -73,6 +73,7 @@ def test_a_script_that_does_not_run_keeps_no_job_at_home():
     assert isinstance(Started(submit()).enter(), Path)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("words", "name"),
@@ -104,7 +105,7 @@ OPEN_AT_2 = "import ctypes; ctypes.CDLL(None).syscall(437, -100, b'weights.pt', 
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "has_filter", "is_named"),
     [
@@ -127,7 +128,7 @@ def test_a_look_that_follows_no_link_is_named_unless_it_is_coterie_s(words, has_
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_program_whose_calls_bypass_the_filter_is_named():
     code = "import ctypes; ctypes.CDLL(None).syscall(425, 0, None)"  # This is `io_uring_setup`.
     run(job := Started(submit()), sys.executable, "-Sc", code)
@@ -135,7 +136,7 @@ def test_a_program_whose_calls_bypass_the_filter_is_named():
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(("call", "is_named"), [(5, True), (20, False)], ids=["open", "getpid"])
 def test_a_32_bit_program_that_uses_files_is_named(tmp_path, call, is_named):
     calls = f"mov ${call}, %eax; mov $0, %ebx; int $0x80; mov $1, %eax; int $0x80"
@@ -153,7 +154,7 @@ def test_a_32_bit_program_that_uses_files_is_named(tmp_path, call, is_named):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("shell", ["sh", "bash"])
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_end_of_a_child_does_not_make_a_file_seem_missing(shell):
     checks = "test -f train.py; " * 20
     script = f"trap true EXIT TERM; for i in $(seq 300); do true & {checks} done; wait"
@@ -238,7 +239,7 @@ def test_code_that_was_not_frozen_is_named_if_it_has_changed(is_edited):
     assert "net.py, which has changed since the submission" in told if is_edited else not told
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.processes
 def test_without_the_filter_native_code_is_observed_or_named(tmp_path):
     code = f"import PIL.Image, torch; torch.save(1, {str(tmp_path / 'model.pt')!r})"
@@ -282,7 +283,7 @@ def test_a_native_call_that_another_process_has_interrupted_is_named(name):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGINT", "SIGHUP"])
 def test_a_native_call_that_a_signal_from_outside_has_interrupted_is_named(tmp_path, name):
     code = f"""if True:
@@ -306,7 +307,7 @@ def test_a_native_call_that_a_signal_from_outside_has_interrupted_is_named(tmp_p
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_call_that_is_repeated_after_a_timer_or_whose_process_is_killed_gets_no_note():
     code = """if True:
         import os, signal, time

@@ -52,6 +52,7 @@ def pair(env: Any, gpus: str, *ids: str, model: Callable[[], nn.Module] = linear
     return group
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "gpus"), [*zip(STRATEGIES, cycle(["a", "ab"]))])
 def test_they_learn_what_members_without_gpus_learn(env: Any, strategy: str, gpus: str) -> None:
     learned = []

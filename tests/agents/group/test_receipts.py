@@ -53,6 +53,7 @@ def small_result(env: Any, strategy: str) -> Tensor:
     return group.vectors()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["ab", "abc"])
 @pytest.mark.parametrize(
     "strategy",
@@ -91,6 +92,7 @@ def test_nothing_spare_is_held_while_members_wait(
     assert own.update_N is own.payload or own.update_N.untyped_storage().nbytes() == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_done", [0, 1, 2, 15, 16])
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_a_round_that_is_aborted_for_one_member_ends_as_if_it_was_not(

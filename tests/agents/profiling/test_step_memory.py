@@ -92,6 +92,7 @@ def test_a_model_that_depends_on_values_is_measured_in_real_steps() -> None:
     assert usual.warning == ""
 
 
+@pytest.mark.slow
 def test_the_estimate_has_room_for_gradients_however_large_the_batches() -> None:
     pairs = TensorDataset(torch.zeros(4, 100), torch.zeros(4, dtype=torch.long))
     task = Supervised(

@@ -33,6 +33,7 @@ def test_it_listens_on_loopback_and_prints_only_a_token_that_it_made(
         assert fetch(f"{url}metrics", token=printed or "my-own-token").status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "variables", "message"),
     [

@@ -214,6 +214,7 @@ def stationary(
     return h, shares
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", NOISE)
 def test_shares_change_at_most_twice_in_a_hundred_stationary_rounds(harness, kind):
     _, shares = stationary(harness, NOISE[kind], num_rounds=300)

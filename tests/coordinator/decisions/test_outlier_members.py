@@ -68,6 +68,7 @@ def test_a_deviating_member_that_is_needed_gets_little_weight(harness):
     assert h.run.planning.trust == {}
 
 
+@pytest.mark.slow
 def test_a_slow_agent_is_profiled_at_growing_intervals(harness):
     h = harness(strategy="auto", until=ENDLESS)
     h.default_sample_s, h.sample_s["c"] = 0.005, 1.0

@@ -335,6 +335,7 @@ def stuck_cluster(**progress):
     return cluster
 
 
+@pytest.mark.slow
 def test_a_stall_names_the_rank_that_the_others_wait_for_and_ends_nothing():
     cluster = stuck_cluster()
     cluster.wait(3600)

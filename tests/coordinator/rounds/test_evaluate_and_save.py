@@ -190,6 +190,7 @@ def saved_at_s(h, until_s):
     return times
 
 
+@pytest.mark.slow
 def test_the_interval_follows_what_a_save_costs(harness):
     """Young 1974: sqrt(2 · 0.1 s · a day / 3) is 76 s; the first checkpoint shows its cost."""
     h = harness(until=ENDLESS, checkpoint_every_s="auto")
@@ -202,6 +203,7 @@ def test_the_interval_follows_what_a_save_costs(harness):
     assert [point.pause_s for point in h.checkpoints] == [0.1] * 4
 
 
+@pytest.mark.slow
 def test_expensive_checkpoints_take_a_limited_part_of_the_time(harness):
     h = harness(until=ENDLESS, checkpoint_every_s="auto")
     h.default_sample_s, h.save_pause_s = 0.1, 9.0

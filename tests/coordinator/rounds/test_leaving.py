@@ -27,6 +27,7 @@ def dismissed(h: CoordinatorHarness) -> set[str]:
     return {name for name, message in h.sent if isinstance(message, messages.Dismissal)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", JOBS)
 @pytest.mark.parametrize("num_messages_between", [0, 2, 9, 40])
 @pytest.mark.parametrize("order", [*permutations(("a", "b", "coordinator")), "ab", "ba"], ids=str)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coterie.coordinator.rounds.strategy_trials import MAX_TRIAL_FRACTION
 from coterie.planner.explain import describe_decisions, explain
 
@@ -24,6 +26,7 @@ def tried(harness, factors, until_s):
     return h
 
 
+@pytest.mark.slow
 def test_a_trial_finds_a_strategy_that_is_faster_than_predicted(harness):
     first = tried(harness, {}, until_s=1.0).run.planning.plan.strategy
     h = tried(harness, {"chain(Fp16(), Reduce())": 0.8}, until_s=170.0)
@@ -35,6 +38,7 @@ def test_a_trial_finds_a_strategy_that_is_faster_than_predicted(harness):
     assert 0.1 < trial["gain"] < 0.4
 
 
+@pytest.mark.slow
 def test_trials_take_a_limited_part_of_the_time_and_are_logged(harness):
     h = tried(harness, {}, until_s=170.0)
     assert h.events_of("trial")

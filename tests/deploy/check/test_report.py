@@ -5,6 +5,7 @@ from coterie.deploy.check.schemas import Schemas
 from tests.support.deployments import CASES, changes, program
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["1.27", ""])
 @pytest.mark.parametrize("case", CASES)
 def test_every_generated_file_passes(deployment, case, version):
@@ -13,7 +14,7 @@ def test_every_generated_file_passes(deployment, case, version):
     assert bool(report.notes) == case.startswith("ray")
 
 
-EVERY_ONE = pytest.param(1, marks=[pytest.mark.processes, pytest.mark.long])
+EVERY_ONE = pytest.param(1, marks=[pytest.mark.processes, pytest.mark.slow])
 
 
 @pytest.mark.parametrize("every", [29, EVERY_ONE])

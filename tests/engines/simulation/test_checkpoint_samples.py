@@ -44,6 +44,7 @@ def assert_remaining_samples_are_untrained(result):
         assert count_positions(saved.meta["free"].get("0", ())) == (counts == 0).sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", WITH_SERVER)
 def test_samples_that_a_round_did_not_wait_for_remain(strategy):
     assert_remaining_samples_are_untrained(trained(strategy))

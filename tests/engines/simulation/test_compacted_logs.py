@@ -27,6 +27,7 @@ def restored(made: Any, lines: list[bytes]) -> tuple[object, ...]:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy", ["all-reduce", "chain(Timed(2), Reduce(), Outer(1.0))", "asynchronous(2)"]
 )

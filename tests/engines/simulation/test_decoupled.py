@@ -66,6 +66,7 @@ def far_apart(latency_s: float) -> World:
     return replace(world(latency_s=latency_s), use_all=True)
 
 
+@pytest.mark.slow
 @settings(max_examples=10)
 @given(st.sampled_from(STRATEGIES), faults, faults, deaths, ends)
 def test_each_push_counts_once_whatever_fails(
@@ -115,12 +116,14 @@ def test_a_pause_of_one_member_stops_no_other(played: Play) -> None:
     assert waiting_s(played(RECIPE, pause, num_epochs=5.0)) == 0.0
 
 
+@pytest.mark.slow
 def test_others_train_while_a_paused_member_is_to_evaluate(played: Play) -> None:
     run = played(RECIPE, [Fault("a", UNDER_WAY_S, 1.4, "stop")], num_epochs=12.0)
     late_in_pause = [e for e in run.of("block") if 1.1 < e["time_s"] - UNDER_WAY_S < 1.4]
     assert {name for event in late_in_pause for name in event["shares"]} == {"b", "c"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("silent_s", "num_suspected"), [(2.5, 0), (6.0, 1)])
 def test_a_member_that_is_cut_off_keeps_its_work_for_one_cycle(
     silent_s: float, num_suspected: int
@@ -157,6 +160,7 @@ def first(played: Play) -> Any:
     return played(RECIPE, num_epochs=8.0, checkpoint_every_s=0.7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [RECIPE, "all-reduce"])
 def test_a_run_resumes_from_a_checkpoint_on_other_members(first: Played, strategy: str) -> None:
     saved = first.outcome.checkpoints[0]

@@ -54,6 +54,7 @@ def test_the_first_decision_uses_the_described_speeds(played: Any, cluster: Clus
         assert found.step_s(BATCH) == pytest.approx(wanted.step_s(BATCH))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "auto"])
 def test_no_sample_is_lost_when_machines_of_a_large_cluster_die(played: Any, strategy: str) -> None:
     faults = [Fault("pc-01", 0.1, 0.2), Fault("pi-1", 0.15, 0.2), Fault("pc-02", 0.5, 0.2)]
@@ -63,6 +64,7 @@ def test_no_sample_is_lost_when_machines_of_a_large_cluster_die(played: Any, str
     assert logged.outcome.summary["kills_survived"] >= 1
 
 
+@pytest.mark.slow
 def test_failures_follow_the_described_rates_and_the_seed(played: Any) -> None:
     first, second, other = (
         played("all-reduce", num_epochs=20, engine=on(FEW, 1.0), batch=BATCH, seed=seed)
@@ -91,6 +93,7 @@ def test_every_event_is_shown_at_its_time(played: Any) -> None:
     assert all(now_s == event["time_s"] for now_s, event in shown)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 30])
 def test_machines_behind_routers_use_a_parameter_server(played: Any, count: int) -> None:
     alike = PC.model_copy(update={"count": count, "behind_nat": True, "memory_gb": None})
@@ -110,6 +113,7 @@ def far_apart(latency_ms: float) -> Engine:
 
 
 # A pipeline needs a model with several layers, which `test_groups.py` has.
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in recipes.RECIPE_NAMES if name != "pipeline"])
 def test_every_recipe_simulates(played: Any, name: str) -> None:
     recipe, values = recipes.RECIPES[name], {"h": 8, "islands": 2, "rank": 1}

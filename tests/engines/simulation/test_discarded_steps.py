@@ -19,7 +19,7 @@ from tests.support.simulate import simulate
 from tests.support.simulated_jobs import accuracy
 from tests.support.timed_rounds import NUM_TRAIN, counting, of_kind, timed_job, world
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 HALVING = partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.5)
 EPOCH_RATES = {(0, 1.0), (1, 0.5), (2, 0.25)}

@@ -122,6 +122,7 @@ def shared_evaluation(monkeypatch, share_data=True, **agents):
     return scores
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["share_evaluation", "in_pool"])
 def test_an_invited_agent_helps_with_the_first_evaluation(monkeypatch, key):
     alone = shared_evaluation(monkeypatch, **{key: True, "share_evaluation": False})
@@ -130,7 +131,7 @@ def test_an_invited_agent_helps_with_the_first_evaluation(monkeypatch, key):
     assert (divided["metrics"], divided["baseline"]) == (alone["metrics"], alone["baseline"])
 
 
-@pytest.mark.parametrize("receives_test", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("receives_test", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_an_invited_agent_evaluates_a_users_dataset_only_if_it_receives_it(
     monkeypatch, receives_test
 ):

@@ -98,6 +98,7 @@ def test_the_predicted_gain_over_equal_shares_does_not_depend_on_the_measured_sp
     assert texts == {"1.00x the speed of equal batch sizes (predicted)"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(4)"])
 def test_a_kill_between_two_rounds_has_a_pause_without_the_baselines_time(strategy):
     job = {"until": {"epochs": 12}, "strategy": strategy, "baselines": ["solo"]}

@@ -20,7 +20,7 @@ from tests.support.timed_rounds import (
     world,
 )
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 AUTO = {"strategy": "auto", "agents": {}, "until": {"epochs": 30}}
 

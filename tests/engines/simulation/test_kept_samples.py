@@ -39,6 +39,7 @@ def of_kind(run, kind):
     return [event for event in run.outcome.events if event["kind"] == kind]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [FIXED, TIMED, "auto", "dylu(4)"])
 def test_ten_epochs_on_four_machines_send_about_one_copy(strategy):
     run = ten_epochs(strategy)
@@ -47,6 +48,7 @@ def test_ten_epochs_on_four_machines_send_about_one_copy(strategy):
     assert audit(run.outcome.events).is_exact
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [FIXED, TIMED])
 def test_each_machine_trains_on_all_classes_of_a_sorted_dataset(strategy):
     for batches in ten_epochs(strategy).trained.values():
@@ -87,6 +89,7 @@ def test_exact_training_keeps_its_order():
     assert trained == [i for epoch in (0, 1) for i in epoch_order(NUM_TRAIN, 0, epoch)]
 
 
+@pytest.mark.slow
 def test_asynchronous_agents_train_mostly_on_samples_that_they_keep():
     run = ten_epochs("asynchronous(2)")
     assert run.num_copies < 1.8  # Random leases would send 2.8.
@@ -94,6 +97,7 @@ def test_asynchronous_agents_train_mostly_on_samples_that_they_keep():
     assert min(run.counts()[index] for index in range(NUM_TRAIN)) == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [FIXED, TIMED])
 @pytest.mark.parametrize(
     ("name", "kind", "recover_after_s"),

@@ -22,7 +22,7 @@ from tests.support.timed_rounds import (
 RESTART_BYTES = ("restart", "message_bytes")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_no_phase_grows_with_the_square_of_the_hosts():
     few = MeteredRun(28).play()
     many = MeteredRun(84).play()
@@ -70,6 +70,7 @@ def test_a_restarted_coordinator_sends_the_lists_to_few_members(chained):
     assert with_lists == {1: 1, 2: 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", "abd")
 def test_a_group_is_formed_if_a_member_dies_before_it_passes_on_the_lists(chained, victim):
     made = simulation()
@@ -95,6 +96,7 @@ def test_a_group_is_formed_if_no_lists_arrive(chained):
     assert_weights_match_the_log(result.events, final_workers(result))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_faults_while_the_lists_are_passed_on_lose_no_sample(chained, seed):
     rng = random.Random(seed)

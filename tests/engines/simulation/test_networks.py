@@ -75,9 +75,8 @@ def random_faults(seed):
     return faults
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.long) for n in range(4, 60))]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(60))
 def test_every_machine_returns_and_no_sample_is_lost(seed):
     run = Run(STRATEGIES[seed % len(STRATEGIES)], random_faults(seed), minutes=4.0).check()
     assert not [event for event in run.of("warning") if "formed again" in event["text"]]
@@ -94,6 +93,7 @@ def test_a_group_that_is_replaced_during_an_overlapping_synchronisation_is_not_j
     assert not [event for event in run.of("warning") if "formed again" in event["text"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["move", "outage", "sleep", "pair"])
 def test_the_others_pause_for_at_most_five_virtual_seconds(kind):
     run = Run("all-reduce", [Fault("b", BEGUN_S, 10.0, kind, peer="c")], minutes=1.2).check()
@@ -122,6 +122,7 @@ def test_an_agent_that_keeps_failing_is_set_aside():
     assert len(run.of("agent", member="b", state="suspected")) < len(faults)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["offline", "asleep"])
 @pytest.mark.parametrize("own", [(), ("a",)])
 def test_the_first_machine_may_be_away_for_long(kind, own):
@@ -154,7 +155,7 @@ def test_a_group_that_only_waits_is_formed_again():
     assert "no agent has computed or sent anything" in run.of("warning")[0]["text"]
 
 
-@pytest.mark.parametrize("num_agents", [8, pytest.param(64, marks=pytest.mark.long)])
+@pytest.mark.parametrize("num_agents", [8, pytest.param(64, marks=pytest.mark.slow)])
 def test_a_group_is_formed_again_within_four_round_trips(num_agents):
     latency_s, names = 0.075, [f"pc-{number}" for number in range(num_agents + 1)]
 
@@ -192,6 +193,7 @@ def test_a_group_is_formed_again_within_four_round_trips(num_agents):
     assert num_round_trips <= 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["move", "offline"])
 def test_new_addresses_and_an_offline_first_machine_are_not_held_against_an_agent(kind):
     faults = [Fault("b", BEGUN_S + 15 * n, 4.0, kind) for n in range(4)]

@@ -77,6 +77,7 @@ def test_a_batch_that_is_larger_than_the_data_is_refused(cluster: Cluster) -> No
         plan(job("batch=2000"), cluster)
 
 
+@pytest.mark.slow
 def test_a_measured_step_replaces_the_described_one(cluster: Cluster) -> None:
     load = plan_and_simulate.measure(job("batch=64"))
     assert load.per_sample_s > 0
@@ -86,6 +87,7 @@ def test_a_measured_step_replaces_the_described_one(cluster: Cluster) -> None:
     assert devices["desktop"].per_sample_s == 0.0004  # as described
 
 
+@pytest.mark.slow
 def test_a_requested_pipeline_is_priced_by_its_stages(
     shown: list[Mapping[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,7 +10,6 @@ from coterie.engines.simulation import simulation
 from coterie.engines.simulation.faults import Fault
 from tests.support.simulated_jobs import job, play, world
 
-long = pytest.mark.long
 DRIFT = 1 + 2**-21  # in each round, so that 1e-4 is exceeded within 210 rounds
 
 
@@ -57,17 +56,16 @@ def distance(outcome):
     return max(float((first - each).norm() / first.norm()) for each in others)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [
         "all-reduce",
-        pytest.param("diloco(2)", marks=long),
-        pytest.param("parameter-server", marks=long),
-        pytest.param("chain(Every(2, overlap=1), Reduce(), Outer(1.0))", marks=long),
-        pytest.param("chain(Timed(4), Reduce(), Outer(1.0))", marks=long),
-        pytest.param(
-            "chain(Every(2), Reduce(transport='server', quorum=1), Outer(1.0))", marks=long
-        ),
+        "diloco(2)",
+        "parameter-server",
+        "chain(Every(2, overlap=1), Reduce(), Outer(1.0))",
+        "chain(Timed(4), Reduce(), Outer(1.0))",
+        "chain(Every(2), Reduce(transport='server', quorum=1), Outer(1.0))",
     ],
 )
 def test_drift_is_bounded_without_regrouping(run, strategy):
@@ -96,14 +94,14 @@ def test_a_scaled_tensor_is_found_at_the_next_check(run, platforms):
     assert distance(outcome) <= (1e-4 if platforms else 0)
 
 
-@long
+@pytest.mark.slow
 def test_like_platforms_that_round_differently_regroup_once(run):
     outcome = run(drifting, {}, steps=200)
     assert len(of(outcome, "disagreement")) == 1
     assert of(outcome, "realignment")
 
 
-@long
+@pytest.mark.slow
 def test_only_an_agent_that_returns_receives_the_state(run):
     outcome = run(drifting, {"b": "y"}, 200, "abc", [Fault("c", 7.0, 0.5)])
     received = [e["member"] for e in of(outcome, "agent") if "received" in e.get("reason", "")]
@@ -111,7 +109,7 @@ def test_only_an_agent_that_returns_receives_the_state(run):
     assert distance(outcome) < 1e-4
 
 
-@long
+@pytest.mark.slow
 def test_a_restarted_coordinator_still_accepts_rounding(run):
     outcome = run(drifting, {"b": "y"}, faults=[Fault("", 5.0, 0.1, "coordinator")])
     assert outcome.summary["steps"] == 250
@@ -121,7 +119,7 @@ def test_a_restarted_coordinator_still_accepts_rounding(run):
 
 @pytest.mark.parametrize(
     ("platform", "factor", "num_warnings"),
-    [("y", 1.0, 1), ("x", 1.0, 0), pytest.param("x", DRIFT, 1, marks=long)],
+    [("y", 1.0, 1), ("x", 1.0, 0), pytest.param("x", DRIFT, 1, marks=pytest.mark.slow)],
 )
 def test_a_deterministic_run_says_if_it_may_not_be_repeatable(run, platform, factor, num_warnings):
     def change(member, number):

@@ -89,6 +89,7 @@ def all_equal(found: Sequence[Tensor]) -> bool:
 # One run is the same run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["auto", "all-reduce-int8", "diloco-int8(4)"])
 def test_the_same_arguments_give_the_same_run_bit_for_bit(strategy: str) -> None:
     faults = [Fault("b", UNDER_WAY_S, 0.1)]
@@ -197,6 +198,7 @@ def test_the_run_fails_when_all_members_died() -> None:
     assert "All agents that had the trained model have failed" in error["text"]
 
 
+@pytest.mark.slow
 def test_a_newcomer_without_links_does_not_disturb_a_decision() -> None:
     """b dies before its links were probed, returns, and is not in yet when a is killed."""
     away, made = Fault("b", 0.5, 1.2), job(until={"epochs": 8.0})
@@ -230,6 +232,7 @@ class ExcludesMember(Simulation):
         super()._send_heartbeats()
 
 
+@pytest.mark.slow
 def test_a_member_that_dies_while_it_is_excluded_delays_nobody(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -405,6 +408,7 @@ class Switch(Simulation):
         super()._send_heartbeats()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faults", [[], [Fault("b", 2.32, 0.1)], [Fault("a", 2.3)]])
 def test_the_strategy_can_change_during_a_run(faults: list[Fault]) -> None:
     started = job(strategy="all-reduce-int8", until={"epochs": 12.0})
@@ -426,6 +430,7 @@ class TrunkAndHead(nn.Module):
         return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "faults"),
     [

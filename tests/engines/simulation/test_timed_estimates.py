@@ -26,7 +26,7 @@ from tests.support.timed_rounds import (
     world,
 )
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 
 def simulation(faults=(), names="abcd", **given):

@@ -66,10 +66,11 @@ def accuracy(outputs, labels):
 
 
 def seeds(num_quick, num):
-    marks = [()] * num_quick + [(pytest.mark.long, pytest.mark.processes)] * (num - num_quick)
+    marks = [()] * num_quick + [(pytest.mark.slow, pytest.mark.processes)] * (num - num_quick)
     return [pytest.param(seed, marks=mark) for seed, mark in enumerate(marks)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2, 120))
 def test_every_sample_enters_the_model_once_despite_faults(seed):
     given = timed_job(score_every=1 + seed % 3, checkpoint_every_s=3.0)
@@ -118,6 +119,7 @@ def step_times(monkeypatch):
     return times
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [
@@ -270,6 +272,7 @@ def test_agents_hardly_wait_beside_a_competing_program():
     assert timed < 0.03 < 0.1 < fixed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("given", "is_chosen"), [({}, True), ({"exact": True}, False)])
 def test_auto_takes_local_steps_in_timed_rounds(given, is_chosen):
     long_job = timed_job(strategy="auto", until={"epochs": 21}, score_every=21, **given)
@@ -407,6 +410,7 @@ def test_a_run_that_resumes_at_its_last_step_is_evaluated(strategy):
     assert second.summary["metrics"] == first.summary["metrics"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("until", [{"epochs": 3}, {"accuracy": 0.8, "epochs": 30}])
 def test_the_delivered_weights_have_the_printed_score(until):
     inputs = torch.randn(NUM_TRAIN, 4, generator=torch.Generator().manual_seed(0))
@@ -540,6 +544,7 @@ def test_only_auto_lowers_the_momentum_of_adam_and_only_during_its_steps(strateg
     assert set(seen) == {(0.8, 0.99)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sharpness", "is_stable"), [(3.0, False), (0.05, True)])
 def test_sgd_gets_larger_batches_only_while_its_steps_are_stable(sharpness, is_stable, monkeypatch):
     """On one machine, SGD is stable if its learning rate times the curvature is below 3.8."""

@@ -27,7 +27,7 @@ def model():
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 8))]
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 8))]
 )
 def test_scores_belong_to_the_weights_that_are_saved_for_their_round(seed):
     rng = random.Random(seed)

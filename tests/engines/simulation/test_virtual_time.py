@@ -35,6 +35,7 @@ PUSHED = "chain(Every(2), Push(), Outer(1.0))"  # of which each push moves the a
 every_sentence = pytest.mark.parametrize("strategy", STRATEGIES)
 
 
+@pytest.mark.slow
 @every_sentence
 def test_a_coordinator_that_dies_is_replaced_and_nothing_is_lost(
     played: Play, strategy: str
@@ -64,6 +65,7 @@ def test_rounds_that_no_coordinator_heard_of_count_with_all_their_members(
     assert run.audit_of(seen) == run.audit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "kind"),
     [("all-reduce", "stop"), ("streaming-diloco(4, 2, 1)", "cut"), ("asynchronous(2)", "cut")],
@@ -79,6 +81,7 @@ def test_an_unreachable_member_is_suspected_and_returns(
     assert set(run.run.membership.group.members) == {"a", "b", "c"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "num_epochs"),
     [("all-reduce", 12), ("asynchronous(2)", 50)],
@@ -115,6 +118,7 @@ BY_STAR = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", BY_STAR)
 def test_a_server_that_dies_is_replaced_and_nothing_is_lost(played: Play, strategy: str) -> None:
     run = played(strategy, [Fault(SERVER, UNDER_WAY_S, 0.5)])
@@ -125,6 +129,7 @@ def test_a_server_that_dies_is_replaced_and_nothing_is_lost(played: Play, strate
     assert run.outcome.summary["kills_survived"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["parameter-server(2)", PUSHED])
 def test_a_stopped_server_is_replaced(
     played: Play, monkeypatch: pytest.MonkeyPatch, strategy: str
@@ -153,6 +158,7 @@ def test_a_stopped_server_is_replaced_although_the_coordinator_died(played: Play
     sound(run, "parameter-server()", 8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outer", ["", "Every(2), ErrorFeedback(Int8(16)), "])
 def test_a_quorum_larger_than_the_group_waits_for_the_living(played: Play, outer: str) -> None:
     reduce = "Reduce(transport='server', quorum=3)"
@@ -211,6 +217,7 @@ def test_each_committed_push_counts_once_although_the_server_died(
     holds_each_push_once(run, pushed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["asynchronous(2)", PUSHED])
 def test_a_lost_push_or_answer_is_sent_again_and_counts_once(
     played: Play, monkeypatch: pytest.MonkeyPatch, strategy: str
@@ -224,6 +231,7 @@ def test_a_lost_push_or_answer_is_sent_again_and_counts_once(
         holds_each_push_once(run, pushed)
 
 
+@pytest.mark.slow
 @settings(max_examples=settings.default.max_examples // 2)
 @given(st.sampled_from([*STRATEGIES, *BY_STAR]), faults, faults, deaths, ends)
 def test_each_sample_is_learned_once_whatever_fails(

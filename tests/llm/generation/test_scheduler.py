@@ -200,6 +200,7 @@ def test_a_private_sequence_neither_takes_nor_leaves_a_prefix():
     assert [turn(caches, [1] * 40, is_private=n != 1).num_reused for n in range(3)] == [0, 0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layouts", [[FULL], [WHOLE_PROMPTS], [HYBRID], [FULL, SLIDING, HYBRID]])
 def test_random_traffic_finishes_within_the_bounds(layouts):
     for seed in range(40):

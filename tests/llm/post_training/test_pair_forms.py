@@ -70,6 +70,7 @@ def is_recognised(path):
     return isinstance(vars(raised.value).get("original"), PairsFound)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".jsonl", ".csv", ".xlsx", ".parquet"])
 @pytest.mark.parametrize("name", FORMS)
 def test_a_published_form_is_recognised_and_read(tmp_path, name, suffix):

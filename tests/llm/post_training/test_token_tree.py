@@ -15,6 +15,7 @@ def attend(queries, keys, mask):
     return F.scaled_dot_product_attention(queries, keys, keys, mask)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(24))
 def test_a_tree_equals_separate_sequences(seed, monkeypatch):
     monkeypatch.setattr(token_tree, "BAND_QUERIES", 7)

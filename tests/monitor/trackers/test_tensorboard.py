@@ -38,6 +38,7 @@ def check_losses(folder):
     assert curve(folder, "train/loss") == [(n, np.float32(v)) for n, v in logged_losses(folder)]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_run_is_sent_afterwards_and_goes_on_when_resumed(tmp_path):
     folder = train(tmp_path).folder
@@ -77,6 +78,7 @@ def test_a_script_alone_is_tracked(tmp_path, monkeypatch):
     assert (folder / "final.safetensors").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_script_on_two_agents_is_tracked_once(tmp_path):
     (tmp_path / "loop.py").write_text(SCRIPT)

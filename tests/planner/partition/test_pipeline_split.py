@@ -35,6 +35,7 @@ def test_the_split_equals_an_exhaustive_search():
     assert sum(map(check_against_exhaustive, range(30))) >= 25
 
 
+@pytest.mark.slow
 def test_the_split_equals_an_exhaustive_search_on_200_instances():
     num_split = sum(map(check_against_exhaustive, range(NUM_INSTANCES)))
     assert 150 < num_split < NUM_INSTANCES  # some have no split

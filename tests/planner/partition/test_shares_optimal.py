@@ -13,6 +13,7 @@ from tests.support.oracles.shares import instance, optimum
 NUM_INSTANCES = 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, NUM_INSTANCES, 100))
 def test_shares_equal_the_mixed_integer_optimum(first):
     for seed in range(first, first + 100):

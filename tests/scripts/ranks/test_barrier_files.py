@@ -159,7 +159,7 @@ class Interleaving:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(8), *(pytest.param(n, marks=pytest.mark.long) for n in range(8, NUM_SEEDS))]
+    "seed", [*range(8), *(pytest.param(n, marks=pytest.mark.slow) for n in range(8, NUM_SEEDS))]
 )
 def test_no_checkpoint_is_silently_incomplete(tmp_path, seed):
     script = Interleaving(tmp_path, seed)

@@ -35,6 +35,7 @@ def script(*edits, accumulate=1, is_scaled=False, hook=None):
     return train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [1, 3])
 @pytest.mark.parametrize("edit", EDITS)
 def test_edited_gradients_are_exact(edit, accumulate):

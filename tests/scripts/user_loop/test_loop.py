@@ -243,6 +243,7 @@ def replaced(mine: Mine) -> None:
         mine.optimizer.zero_grad()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "edits_gradients"),
     [
@@ -618,6 +619,7 @@ def read_gradients(mine: Mine) -> list[Tensor]:
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [{}, LOCAL_STEPS], ids=["all-reduce", "local steps"])
 @pytest.mark.parametrize("read", [read_without_grad, read_with_grad, read_gradients])
 def test_an_iteration_without_steps_sees_all_samples_and_trains_nothing(

@@ -47,6 +47,7 @@ def script(loss=LOSSES["mse"], accumulate=1, layer=nn.Identity, edit=lambda x: x
     return train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [1, 3])
 @pytest.mark.parametrize("name", LOSSES)
 def test_twenty_losses_are_exact(name, accumulate):
@@ -65,6 +66,7 @@ def balanced(out, y, step):
     return F.binary_cross_entropy_with_logits(out, y, pos_weight=(y > 0).float().mean(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
@@ -101,6 +103,7 @@ def test_dropout_does_not_refute_a_cut():
     assert not run_shared(script(layer=nn.Dropout))[1].keeps_whole
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "reduction"), [("smoothed", "mean"), ("compiled-sum", "sum")])
 def test_a_declared_reduction_allows_cuts(name, reduction):
     assert_exact(script(name), may_cut=True, loss_reduction=reduction)

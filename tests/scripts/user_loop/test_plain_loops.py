@@ -140,6 +140,7 @@ def before_forward(losses, step, loader, num):
 EARLY = [fetch_first, before_backward, before_step, before_forward]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loop", "accumulate"),
     [*((loop, num) for loop in EARLY for num in (1, 2)), (partial(fetch_first, counts=True), 2)],
@@ -286,6 +287,7 @@ def gan(me, is_due=lambda me, num_steps: True, is_container=False):
     return weights_of(generator, critic)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("orders", [changing_shares, failure_and_newcomer])
 @pytest.mark.parametrize("options", [{}, {"is_container": True}, {"is_due": lambda _, n: n % 2}])
 def test_optimizers_step_in_turns(options, orders):

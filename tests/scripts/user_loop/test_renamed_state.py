@@ -68,6 +68,7 @@ def named(agent):
     return [text.partition("a resume: ")[2].partition(". If")[0] for text in agent.warnings]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recovery", RECOVERIES)
 @pytest.mark.parametrize("loop", LOOPS)
 def test_the_best_loss_is_restored_and_the_minimal_one_is_named(tmp_path, loop, recovery):

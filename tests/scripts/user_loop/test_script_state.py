@@ -120,12 +120,14 @@ def assert_as_alone(train, agents):
         assert not agent.warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("train", SCRIPTS)
 @pytest.mark.parametrize("when", [(1,), (3,), (8,), (8, offer(1, 2))])
 def test_a_late_agent_continues_with_the_state_of_the_group(train, when):
     assert_as_alone(train, late_start(train, *when))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("train", REWINDABLE)
 @pytest.mark.parametrize("at", [0, 1, 8, 15])
 def test_an_interrupted_step_counts_once(train, at):
@@ -198,12 +200,14 @@ TWO_STAGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", TWO_STAGES)
 @pytest.mark.parametrize("at", [3, 9, 12, 13])
 def test_a_late_agent_continues_in_the_loop_that_the_group_has_reached(stages, at):
     assert_as_alone(TWO_STAGES[stages], late_start(TWO_STAGES[stages], at))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", TWO_STAGES)
 @pytest.mark.parametrize("at", [9, 12, 13])
 def test_a_run_that_resumes_in_its_second_stage_keeps_the_files_of_the_first(stages, at, tmp_path):
@@ -271,6 +275,7 @@ def test_a_loop_index_that_cannot_go_back_is_reported():
     assert IndexMiscounted(variable="index", affects_training=True) in survivor.sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("train", SCRIPTS)
 @pytest.mark.parametrize(("at", "ending"), [(6, []), (8, [offer(1, 2)])], ids=["stopped", "ended"])
 def test_a_resumed_script_continues_with_its_state(train, at, ending):
@@ -439,6 +444,7 @@ def test_resumed_and_late_rollouts_say_what_starts_again():
     assert ["joined after the first rollout" in text for text in late.warnings] == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [1.0, 2.0])
 def test_a_script_that_resumes_with_other_base_weights_is_warned(value):
     def train(me, value):

@@ -71,6 +71,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("loss", "norm"), CASES)
 @pytest.mark.parametrize("shares", [{"a": 6, "b": 2}, {"a": 5, "c": 3}], ids=["two", "idle"])
 def test_agents_compute_on_the_whole_batch(loss, norm, shares):

@@ -38,6 +38,7 @@ def of_prepared(loader):
             yield fetch_batch(loader, order.batch(epoch, number), samples)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drop_last", [False, True])
 @pytest.mark.parametrize("read", [of_framework, of_prepared])
 def test_two_epochs_equal_those_of_the_loader(read, drop_last):

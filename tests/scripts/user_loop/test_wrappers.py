@@ -78,6 +78,7 @@ def test_two_loaders_and_other_objects_are_refused(extra: Any) -> None:
         PreparedObjects.of((*things(), extra))
 
 
+@pytest.mark.slow
 def test_a_compiled_model_has_the_parameters_of_the_one_it_was_made_of() -> None:
     model, optimizer, loader = things()
     assert PreparedObjects(torch.compile(model), optimizer, loader).uncompiled_model is model  # type: ignore[arg-type]

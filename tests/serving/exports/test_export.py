@@ -19,6 +19,7 @@ from coterie.serving.loading.open import open_model
 ROWS = torch.arange(8.0).reshape(2, 1, 2, 2)
 
 
+@pytest.mark.slow
 def test_exports(train):
     import shelf
 
@@ -123,6 +124,7 @@ def opened(module, folder, **use):
     return open_model(folder / "net.safetensors", model=module, device="cpu", use=use)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "size", "axis"), [("onnx", 100, 3), ("torch-export", 2000, 2), ("torch-export", 40, 0)]
 )

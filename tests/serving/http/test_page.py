@@ -27,6 +27,7 @@ def test_only_the_script_of_the_page_may_run(name):
     assert re.findall(rb"""(?:src|href)=["'](?:https?:)?//""", page.body) == []
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(not CHROMIUM, reason="needs chromium on PATH")
 def test_bars_are_probabilities_and_only_logits_get_them(monkeypatch):

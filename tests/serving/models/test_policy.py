@@ -61,6 +61,7 @@ def played(task, model):
     return observations[:, None] if -1 in task.input_shape else observations, np.array(actions)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "actions"),
     [
@@ -175,6 +176,7 @@ def test_players_get_the_actions_that_their_game_takes(project):
         np.testing.assert_allclose(found[0], rows, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_players_obey_their_masks(project):
     model = open_model(train(coterie.SelfPlay(Nim, **SMALL)), device="cpu")
     inputs = {

@@ -109,6 +109,7 @@ async def answer_in_stages(source, outline, workers, inputs):
     return await asyncio.to_thread(model.predict, inputs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["chain", "Shifted", "narrow", "wide", "shifted_half"])
 def test_stages_answer_as_the_whole_model(saved_run, name, monkeypatch):
     monkeypatch.setattr("coterie.serving.stages.stage.MEASURE_S", 0.0)

@@ -9,7 +9,7 @@ from tests.libraries.families import FAMILIES, transformers
 
 
 def in_ci(*names):
-    return [n if n in names else pytest.param(n, marks=pytest.mark.long) for n in FAMILIES]
+    return [n if n in names else pytest.param(n, marks=pytest.mark.slow) for n in FAMILIES]
 
 
 def whole_model(name, folder):

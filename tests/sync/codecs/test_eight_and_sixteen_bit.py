@@ -226,6 +226,7 @@ def test_parts_encoded_separately_decode_as_the_whole(codec: Codec) -> None:
     assert torch.equal(torch.cat(halves), opened_N)
 
 
+@pytest.mark.slow
 @every_codec
 @pytest.mark.parametrize("num", [2048, 2501])
 def test_packets_do_not_depend_on_the_slab(

@@ -167,7 +167,7 @@ def test_the_starter_job_imports_no_other_kind(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.cold
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_fork_server_preloads_the_kinds(tmp_path):
     needed = {name.partition(":")[0] for spec in get_args(AnySpec) for name in spec.code_names()}
     needed.add("coterie.training.policy_evaluator")
@@ -176,7 +176,7 @@ def test_the_fork_server_preloads_the_kinds(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.cold
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("num_agents", [1, 2])
 def test_a_new_kind_trains_and_loads_after_one_entry_in_the_list_of_kinds(tmp_path, num_agents):
     sources = tmp_path / "src"

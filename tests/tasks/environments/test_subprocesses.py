@@ -16,12 +16,13 @@ pytestmark = pytest.mark.processes
 BOTH = np.arange(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
         ("crash", "ended with code 200"),
-        pytest.param("raise", "IndexError", marks=pytest.mark.long),
-        pytest.param("hang", "did not respond within 3 s", marks=pytest.mark.long),
+        ("raise", "IndexError"),
+        ("hang", "did not respond within 3 s"),
     ],
 )
 def test_a_failed_copy_is_named_and_replaced_alone(fault, cause):
@@ -36,6 +37,7 @@ def test_a_failed_copy_is_named_and_replaced_alone(fault, cause):
     assert cause in text
 
 
+@pytest.mark.slow
 def test_libsumo_gets_subprocesses_which_are_reused(monkeypatch):
     monkeypatch.setitem(sys.modules, "libsumo", None)  # This removes the stand-in after the test.
     del sys.modules["libsumo"]
@@ -50,7 +52,7 @@ def test_libsumo_gets_subprocesses_which_are_reused(monkeypatch):
     assert [each.poll() for each in processes] == [0, 0]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_episodes_resume_in_a_subprocess():
     sources = (PPO("Pendulum-v1", subprocesses=each).environment_source for each in (False, True))
     here, there = (make_environments(source, 1, seed=0) for source in sources)
@@ -63,7 +65,7 @@ def test_episodes_resume_in_a_subprocess():
         assert np.array_equal(first.step(which, action)[0], second.step(which, action)[0])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_subprocess_explains_an_invalid_environment():
     with pytest.raises(JobError, match="not a Gymnasium environment"):
         PPO(dict, subprocesses=True).build()

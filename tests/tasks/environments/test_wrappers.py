@@ -121,6 +121,7 @@ def train(algorithm, runs, epochs, **options):
     return folder, weights
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [coterie.PPO, partial(coterie.DQN, learning_starts=8)])
 def test_a_resumed_run_continues_the_statistics(tmp_path, algorithm):
     folder, _ = train(algorithm, tmp_path, 1)
@@ -128,6 +129,7 @@ def test_a_resumed_run_continues_the_statistics(tmp_path, algorithm):
     torch.testing.assert_close(resumed, train(algorithm, tmp_path, 2)[1])
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_several_agents_deliver_the_statistics(tmp_path):
     train(coterie.PPO, tmp_path, 2, agents=2)

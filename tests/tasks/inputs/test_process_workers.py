@@ -410,6 +410,7 @@ def train(case, batches=BATCHES):
     return repr(results), state, case.effects()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_results_do_not_depend_on_the_number_of_workers(name, started, tmp_path, monkeypatch):
     torch.set_printoptions(precision=12)

@@ -43,6 +43,7 @@ def test_only_independent_policies_answer_one_observation_differently(tmp_path, 
     assert (train(tmp_path, task, 3).summary["metrics"]["picker/return"] == 1.5) == is_best
 
 
+@pytest.mark.slow
 def test_self_play_finds_the_winning_moves(tmp_path):
     task = coterie.SelfPlay(Nim, **QUICK)
     result, model, game = train(tmp_path, task, 10, batch=256), task.build(), Nim()
@@ -92,6 +93,7 @@ def test_what_does_not_fit_is_refused_before_a_run(kind, environment, settings, 
         validate_task(getattr(coterie, kind)(environment, **settings))
 
 
+@pytest.mark.slow
 def test_the_signals_of_the_example_beat_fixed_times(tmp_path):
     main = runpy.run_path(str(EXAMPLES / "21_applications" / "traffic_signals.py"))["main"]
     minutes = main(is_small=True, runs=tmp_path, show=lambda event: None)

@@ -151,6 +151,7 @@ def played(multi: MultiTask, strategy: str) -> SimulationResult:
         return simulate(job, LearnerSetup(multi, sgd), world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ['chain(Only("trunk.*"), Reduce())', "local-sgd(2)"])
 @pytest.mark.parametrize(
     ("tasks", "balance"), [(OWN, "upgrad"), (SHARED, "uncertainty"), (OWN, "famo")]
@@ -311,6 +312,7 @@ def stitched() -> nn.Module:
     return CrossStitch(2, [lambda: nn.Linear(5, 6), nn.Tanh]).double()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shared", "heads"),
     [
@@ -457,6 +459,7 @@ def test_oversampling_keeps_the_gradient_of_an_epoch() -> None:
     torch.testing.assert_close(gradient(once, [*range(50)]), gradient(twice, [*range(60)]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("version", "steps"), [(1, 10), (None, 12)])
 def test_a_resumed_run_keeps_its_epochs(tmp_path: Any, version: Any, steps: int) -> None:
     def train(version: Any, epochs: int, resume: Any = None) -> Any:

@@ -35,6 +35,7 @@ def test_steps_equal_torchs_also_from_its_state() -> None:
     torch.testing.assert_close(model.state_dict(), twin.state_dict())
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_run_does_not_import_torchs_compiler(tmp_path) -> None:
     program = (

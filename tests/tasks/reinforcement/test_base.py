@@ -41,6 +41,7 @@ class Approach(Choose):
         return -abs(float(action[0]) - self.seen[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "num_steps", "least"),
     [

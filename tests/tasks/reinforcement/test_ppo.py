@@ -26,12 +26,14 @@ def is_equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bo
     return all(torch.equal(one[name], other[name]) for name in one | other)
 
 
+@pytest.mark.slow
 def test_it_learns(tmp_path: Path) -> None:
     optimizer = lambda parameters: torch.optim.Adam(parameters, lr=2e-3)  # noqa: E731
     result = train(tmp_path, {"return": 120, "steps": 20}, optimizer=optimizer)
     assert result.summary["metrics"]["return"] > 120  # 22 for random actions
 
 
+@pytest.mark.slow
 def test_a_seed_repeats_a_run_and_a_resumed_one_equals_it(tmp_path: Path) -> None:
     whole = train(tmp_path, {"steps": 5}, seed=3)
     again = train(tmp_path, {"steps": 3}, seed=3)

@@ -52,6 +52,7 @@ def cell() -> nn.Module:
     return nn.GRUCell(1, 8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "task",
     [

@@ -13,6 +13,7 @@ from coterie.errors import JobError
 from coterie.tasks.reinforcement.replay_task import Replay
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [coterie.DQN, coterie.SAC])
 def test_a_resumed_run_has_its_replay(kind: Any, tmp_path: Any) -> None:
     environment = "CartPole-v1" if kind is coterie.DQN else "Pendulum-v1"

@@ -25,6 +25,7 @@ def test_q_learning_walks_along_the_cliff_and_sarsa_keeps_away(tmp_path):
     assert careful in (-15, -17)
 
 
+@pytest.mark.slow
 def test_it_learns_in_an_environment_of_ones_own_and_resumes_exactly(tmp_path):
     task = coterie.QLearning(functools.partial(gymnasium.make, "FrozenLake-v1", is_slippery=False))
     whole = train(tmp_path, task, 12)

@@ -12,7 +12,7 @@ import pytest
 from benchmarks.testbed import Host, isolated_bed, why_not_isolated
 from tests.transport.connection.both_ends import CHANNELS
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 PROGRAM = shlex.join([sys.executable, str(Path(__file__).with_name("both_ends.py"))])
 DEADLINE_S = 90.0
 NO_DISCOVERY = {"COTERIE_DISCOVERY": "off"}

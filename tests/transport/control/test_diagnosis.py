@@ -86,7 +86,7 @@ while True:
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("iptables"), reason="The firewall needs iptables.")
 @pytest.mark.parametrize("ipv6", [False, True])
 def test_each_cause_is_found_on_a_real_network(tmp_path, ipv6: bool) -> None:

@@ -284,7 +284,7 @@ def test_a_receiver_that_is_computing_holds_one_window(make, monkeypatch):
     assert second.receive(0, len(data)).result(DEADLINE_S) == data
 
 
-@pytest.mark.parametrize("size", [8, pytest.param(64, marks=pytest.mark.long)])
+@pytest.mark.parametrize("size", [8, pytest.param(64, marks=pytest.mark.slow)])
 def test_a_new_group_has_met_after_half_a_round_trip(make, monkeypatch, size):
     monkeypatch.setattr(peer_link, "LEADER_DELAY_S", DEADLINE_S)
     # The large group shares a machine, which spares this process the pings of 2,016 links.
@@ -316,7 +316,7 @@ links.close(delivers=False)
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("size", [16, pytest.param(256, marks=pytest.mark.long)])
+@pytest.mark.parametrize("size", [16, pytest.param(256, marks=pytest.mark.slow)])
 def test_a_peer_needs_one_descriptor_for_each_other_peer_and_no_thread(make, stack, size):
     others = make(*[1] * (size - 1))
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}

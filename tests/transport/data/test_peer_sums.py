@@ -32,6 +32,7 @@ def hosts(request):
         yield peers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int64])
 def test_sums_are_right_at_every_size(hosts, dtype):
     generator = torch.Generator().manual_seed(0)

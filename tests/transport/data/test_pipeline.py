@@ -457,6 +457,7 @@ def finish(processes: Sequence[subprocess.Popen[str]]) -> list[int]:
     return [process.wait(DEADLINE_S) for process in processes]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_pipelines_of_processes_equal_the_whole_model(tmp_path: Path) -> None:
     number, worker_groups = next(VERSIONS), {("ann", "bob"): 7, ("cy", "dan"): 9}

@@ -588,7 +588,7 @@ def inside(space: str, *words: str) -> Iterator[subprocess.Popen[str]]:
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.slow
 def test_heartbeats_pass_large_messages() -> None:
     if os.geteuid() or not (shutil.which("ip") and shutil.which("tc")):
         pytest.skip("needs root, ip and tc to make a slow link")

@@ -21,6 +21,7 @@ def expert(learner):
     return exchange
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["ppo", "dqn"])
 def test_another_network_learns_the_policy_of_a_better_teacher_only(learner, algorithm):
     teacher = expert(learner)

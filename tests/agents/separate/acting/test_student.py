@@ -29,6 +29,7 @@ def test_learners_who_share_find_the_way_in_steps_that_are_too_few_alone(learner
     assert alone.student.score()["return"] <= -200
 
 
+@pytest.mark.slow
 def test_games_share_parameters_and_report_their_crashes(tmp_path):
     game, events = functools.partial(Signs, failure_rate=0.05), []
     tasks = [coterie.IPPO(game, name=name, passes=1, test_episodes=2) for name in "ab"]

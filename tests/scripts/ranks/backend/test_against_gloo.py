@@ -8,6 +8,7 @@ import pytest
 import torch
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_training_and_collectives_equal_those_of_gloo(tmp_path):
     program = Path(__file__).with_name("backend_scenarios.py")

@@ -49,6 +49,7 @@ def rooted(root, op=ReduceOp.SUM):
     return SimpleNamespace(rootRank=root, reduceOp=op)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["1", "111", "12", "12132"])
 @pytest.mark.parametrize(("length", "stride"), [(0, 1), (1, 2), (5, 1), (5001, 2), (270_001, 1)])
 def test_collectives(connect, hosts, length, stride):

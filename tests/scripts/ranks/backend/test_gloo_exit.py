@@ -28,6 +28,7 @@ bind_gloo("127.0.0.1")
 """
 
 
+@pytest.mark.slow
 def test_a_real_rank_keeps_the_group_of_a_model_despite_many_newer_groups():
     subprocess.run([sys.executable, "-c", AS_REAL_RANK + FREE_MODEL], check=True)
 

@@ -8,7 +8,6 @@ from coterie.scripts.ranks.restore import catch_up
 from tests.support.followed_ranks import Attempt, assert_same_files, write_script
 
 pytestmark = pytest.mark.processes
-long = pytest.mark.long
 
 LOOPS = {
     "while": """
@@ -85,6 +84,7 @@ def stopped(tmp_path_factory):
     return Attempt(tmp_path_factory.mktemp("stopped") / "cwd", until={"steps": 17}).succeed()
 
 
+@pytest.mark.slow
 def test_saving_in_every_step_changes_nothing(tmp_path, plain):
     run = Attempt(tmp_path / "run", every_s=0).succeed()
     assert_same_files(run.cwd, plain.cwd)
@@ -96,6 +96,7 @@ def test_saving_in_every_step_changes_nothing(tmp_path, plain):
     torch.testing.assert_close(load_file(run.newest / "model.safetensors"), dict(weights))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skips", [False, True], ids=["repeated", "skipped"])
 def test_a_stopped_run_continues_within_an_epoch(tmp_path, plain, stopped, skips):
     assert stopped.reports("stop") == ["steps 17 reached 17"]
@@ -107,6 +108,7 @@ def test_a_stopped_run_continues_within_an_epoch(tmp_path, plain, stopped, skips
     assert run.reports("progress")[-1]["num_steps"] == 22
 
 
+@pytest.mark.slow
 def test_a_run_is_restored_several_times(tmp_path, plain):
     first = Attempt(tmp_path / "first", stops=True).succeed()
     assert first.reports("stop") == ["interrupted"]
@@ -116,14 +118,15 @@ def test_a_run_is_restored_several_times(tmp_path, plain):
     assert_same_files(third.resumed(tmp_path / "last", skips=True).succeed().cwd, plain.cwd)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
         {"sgd_from": 2},
-        pytest.param({"epochs": 30}, marks=long),
-        pytest.param({"by_hand": True}, marks=long),
-        pytest.param({"loader": {"num_workers": 2}}, marks=long),
-        pytest.param({"loader": {"num_workers": 2, "persistent_workers": True}}, marks=long),
+        {"epochs": 30},
+        {"by_hand": True},
+        {"loader": {"num_workers": 2}},
+        {"loader": {"num_workers": 2, "persistent_workers": True}},
     ],
     ids=["new-optimizer", "early-stopping", "by-hand", "workers", "persistent-workers"],
 )
@@ -135,8 +138,10 @@ def test_variants_survive_a_kill(tmp_path, options):
     assert bool(run.reports("warning")) == ("by_hand" in options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[long] * (at > 2)) for at, name in enumerate(LOOPS)]
+    "name",
+    LOOPS,
 )
 def test_other_loops_are_restored(tmp_path, name):
     script = write_script(tmp_path, LOOPS[name])
@@ -148,6 +153,7 @@ def test_other_loops_are_restored(tmp_path, name):
     assert all("repeats 16 steps" in text for text in run.reports("warning"))
 
 
+@pytest.mark.slow
 def test_a_finished_run_continues_with_more_epochs(tmp_path, plain):
     first = Attempt(tmp_path / "first").succeed(epochs=3)
     run = first.resumed(tmp_path / "run").succeed()
@@ -182,6 +188,7 @@ def test_a_script_whose_own_checkpoint_lacks_most_state_gets_the_rest(tmp_path, 
     assert_same_files(run.cwd, plain.cwd)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_epoch", [2, 4])
 def test_a_script_s_own_checkpoint_decides_its_batches_and_final_weights(tmp_path, first_epoch):
     loop = f"""
@@ -210,7 +217,7 @@ def test_a_value_in_an_unfinished_expression_prevents_skipping(tmp_path):
     assert "within an expression" in run.reports("error")[0]
 
 
-@long
+@pytest.mark.slow
 @pytest.mark.parametrize(("noise", "num_steps"), [(0.1, 36), (0.0, 36), (0.1, 12)])
 def test_other_augmentation_after_skipped_epochs_is_reported(tmp_path, noise, num_steps):
     loop = f"""
@@ -231,7 +238,7 @@ for epoch in range(4):
     assert {*run.reports("warning")} == {expected}
 
 
-@long
+@pytest.mark.slow
 def test_a_prefetcher_that_was_ahead_of_the_checkpoint_is_reported(tmp_path):
     loop = """
 def ahead():
@@ -251,6 +258,7 @@ def test_state_that_cannot_be_stored_is_named(tmp_path):
     assert "could not restore `hidden`." in run.reports("warning")[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "skips", "text"),
     [

@@ -6,7 +6,6 @@ import torch
 from tests.support.followed_ranks import Attempt, write_script
 
 pytestmark = pytest.mark.processes
-long = pytest.mark.long
 
 LOOP = """
 from coterie.scripts.ranks.restore import drift
@@ -24,13 +23,14 @@ for epoch in range(3):
 DEFAULTS = {"are_unlike": 1, "has_other_peft": 0, "is_deterministic": 0, "factor": 1 + 5e-5}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "is_realigned", "warning"),
     [
         ({}, True, ""),
         ({"factor": 1.001}, False, "The weights of rank 1 differ from those of rank 0"),
-        pytest.param({"are_unlike": 0, "has_other_peft": 1}, False, "has peft 0.19.0", marks=long),
-        pytest.param({"is_deterministic": 1}, False, "can drift apart by rounding", marks=long),
+        ({"are_unlike": 0, "has_other_peft": 1}, False, "has peft 0.19.0"),
+        ({"is_deterministic": 1}, False, "can drift apart by rounding"),
     ],
 )
 def test_only_rounding_is_undone(tmp_path, settings, is_realigned, warning):

@@ -8,7 +8,6 @@ from coterie.scripts.ranks.kept_files import settle_kept_files
 from tests.support.followed_ranks import Attempt, assert_same_files, write_script
 
 pytestmark = pytest.mark.processes
-long = pytest.mark.long
 
 LOOP = """
 for epoch in range(first, 4):
@@ -74,7 +73,8 @@ def assert_unchanged(run, stopped, names=("last.pt", "out/best.pt")):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[long] * (at > 1)) for at, name in enumerate(CLEARS)]
+    "name",
+    [pytest.param(name, marks=[pytest.mark.slow] * (at > 1)) for at, name in enumerate(CLEARS)],
 )
 def test_a_set_up_that_empties_its_folder_deletes_no_result(restart, stopped, plain, name):
     run = restart(CLEARS[name], skips=True).succeed()
@@ -101,6 +101,7 @@ def test_a_script_that_resumes_itself_goes_on_to_coterie_s_checkpoint(restart, p
     assert_same_files(run.cwd / "out", plain / "out")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_steps", [12, 15], ids=["between-epochs", "within-an-epoch"])
 def test_a_script_that_peeks_and_repeats_its_saved_epoch_gives_the_same(tmp_path, num_steps):
     loop = """
@@ -123,6 +124,7 @@ def test_a_script_that_was_set_back_further_stays_at_its_own_checkpoint(restart)
     assert run.reports("progress")[-1]["has_passed_over"]
 
 
+@pytest.mark.slow
 def test_a_counter_that_has_returned_to_its_first_value_is_restored(tmp_path):
     loop = """
 first = count = 0
@@ -148,6 +150,7 @@ def test_a_script_that_starts_over_leaves_its_earlier_results_in_the_run(restart
         assert (run.kept / name).read_bytes() == (stopped.cwd / name).read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("load", "has_snapshot", "words"),
     [(LOAD_ALL, True, "different weights"), ("pass", False, "the loop indices 2 and 0")],
