@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 
 from coterie.transport.control.encoding import BadMessage, decode_from_agent
 
+pytestmark = pytest.mark.slow
+
 ints = st.integers(-3, 40) | st.sampled_from([10**18, -(10**18), 2**200])
 floats = st.floats(-1.0, 10.0) | st.sampled_from([0.0, float("nan"), float("inf"), -1e300, 1e300])
 names = st.sampled_from(["a", "b", "c", "hub", "z", ""])
@@ -114,7 +116,6 @@ def deliver(h: Any, name: str, message: dict[str, Any]) -> None:
         h.kill(name)
 
 
-@pytest.mark.slow
 @settings(
     max_examples=settings.default.max_examples // 2,
     suppress_health_check=[HealthCheck.function_scoped_fixture],

@@ -12,7 +12,7 @@ from coterie.config.job import dump_job
 from coterie.coordinator.state.run_report import decision_from_event
 from coterie.launch.demos import demo
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 REHEARSED = {
     "accuracy",
@@ -42,7 +42,6 @@ def finished(shared_desk: Any) -> Any:
     return shared_desk.train(path)
 
 
-@pytest.mark.slow
 def test_three_unequal_agents_learn_digits_while_one_is_killed_and_returns(finished: Any) -> None:
     assert finished.code == 0, finished.err
     summary = finished.answer
@@ -53,7 +52,6 @@ def test_three_unequal_agents_learn_digits_while_one_is_killed_and_returns(finis
     assert summary["epochs"] >= 1  # or nothing was counted
 
 
-@pytest.mark.slow
 def test_faster_agents_get_larger_shares(finished: Any, shared_desk: Any) -> None:
     shares = finished.answer["shares"]
     assert sum(shares.values()) == demo.BATCH
@@ -70,13 +68,11 @@ def test_faster_agents_get_larger_shares(finished: Any, shared_desk: Any) -> Non
             assert max(ratios) > 0.9, f"{agent.name} is faster than {other.name}: {shares}"
 
 
-@pytest.mark.slow
 def test_no_time_is_spent_on_baselines(finished: Any, shared_desk: Any) -> None:
     arms = {event["arm"] for event in shared_desk.events() if event["kind"] == "window"}
     assert not arms
 
 
-@pytest.mark.slow
 def test_a_killed_member_is_logged_as_lost_rejoined_and_healed(
     finished: Any, shared_desk: Any
 ) -> None:
@@ -87,7 +83,6 @@ def test_a_killed_member_is_logged_as_lost_rejoined_and_healed(
     assert states == ["joined", "ready", "lost", "returned", "ready", "rejoined"]
 
 
-@pytest.mark.slow
 def test_explain_shows_predictions_and_outcomes(finished: Any, shared_desk: Any) -> None:
     explained = shared_desk.run("explain", "small", "--json", "--runs", shared_desk.runs)
     assert explained.code == 0, explained.err

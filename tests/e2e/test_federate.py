@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.stored_weights import find_weights
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 EXAMPLE = Path(__file__).parents[2] / "examples" / "19_federated"
 CLINICS = ("north", "south", "harbour")
 
@@ -41,7 +41,6 @@ def model_of(desk, pattern):
     return {name: each.tolist() for name, each in load_file(find_weights(folder).path).items()}
 
 
-@pytest.mark.slow
 def test_guests_outlast_a_killed_coordinator_and_keep_the_model(clinics):
     owner = federate(
         clinics,
@@ -66,7 +65,6 @@ def test_guests_outlast_a_killed_coordinator_and_keep_the_model(clinics):
     assert model_of(clinics, "clinics-north-*") == model_of(clinics, "clinics")
 
 
-@pytest.mark.slow
 def test_guests_leave_and_die_and_the_run_goes_on(clinics):
     owner = federate(clinics, "until.rounds=300", "federation.quorum=1")
     north, south, harbour = (join(clinics, name, "--yes") for name in CLINICS)
@@ -80,7 +78,6 @@ def test_guests_leave_and_die_and_the_run_goes_on(clinics):
     assert (states["north"], states["south"]) == ("left", "lost")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("unit", "is_secure"), [("record", True), ("guest", True), ("guest", False)]
 )

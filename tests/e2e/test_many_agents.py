@@ -8,7 +8,7 @@ import pytest
 
 from coterie.launch.evaluate import TrainedAgent
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "18_many_agents"
 
@@ -19,7 +19,6 @@ def train(desk, *arguments):
     return finished.answer
 
 
-@pytest.mark.slow
 def test_tables_travel_between_agents(desk):
     cliff = {"kind": "reinforcement", "environment": "CliffWalking-v1", "algorithm": "q-learning"}
     task = {"kind": "separate", "tasks": {"ann": cliff, "bob": cliff}}
@@ -32,7 +31,6 @@ def test_tables_travel_between_agents(desk):
     assert TrainedAgent.of(desk.runs / "small", "bob").test(1, seed=0)["return"] == -13
 
 
-@pytest.mark.slow
 def test_two_agents_learn_a_game_together_and_resume(desk):
     job = (EXAMPLES / "spread.yaml", "--set", "agents={local: 2, use_all: true}")
     train(desk, *job, "--set", "until={steps: 20}")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 WET = """
 from torch import nn
@@ -18,7 +18,6 @@ def net():
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["diloco-int8(4)"])
 def test_the_same_job_twice_leaves_the_same_bytes(desk: Any, strategy: str) -> None:
     """Both run at once, so that neither has the machine to itself."""

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 
 from coterie.runs.log.audit import audit
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "04_own_loop.py"
 
@@ -42,7 +42,6 @@ for epoch in me.epochs(int(sys.argv[1])):
 """
 
 
-@pytest.mark.slow
 def test_each_sample_is_learned_once_although_an_agent_is_killed(
     desk: Any,
 ) -> None:
@@ -78,7 +77,6 @@ def test_each_sample_is_learned_once_although_an_agent_is_killed(
     assert printed[-2:] == [f"pass {first}", f"pass {first + 1}"]
 
 
-@pytest.mark.slow
 def test_the_example_ends_where_its_loop_does(desk: Any) -> None:
     words = ("--agents", 2, "--strategy", "local-sgd(4)", "--name", "small")
     # After a replan, neither plan would have enough of the six rounds for an outcome.
@@ -118,7 +116,6 @@ torch.save(model.state_dict(), f"{me.name}.pt")
 """
 
 
-@pytest.mark.slow
 def test_an_unseeded_script_saves_the_trained_weights_whichever_agents_auto_uses(desk: Any) -> None:
     (desk.folder / "small.py").write_text(SAVING_SCRIPT)
     finished = desk.run("run", "--agents", 2, "--runs", desk.runs, "--json", "small.py")
@@ -147,11 +144,9 @@ pool.submit(save, "pool")
 atexit.register(save, "atexit")
 atexit.register(lambda: 1 / 0)
 """
-OTHER_ENDS = [pytest.param(end, marks=pytest.mark.slow) for end in ("sys.exit()", "raise KeyError")]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("end", ["", *OTHER_ENDS])
+@pytest.mark.parametrize("end", ["", "sys.exit()", "raise KeyError"])
 def test_the_threads_and_exit_handlers_of_a_script_finish_saving(desk, end):
     (desk.folder / "small.py").write_text(SAVING_SCRIPT + BACKGROUND_SAVES + end)
     finished = desk.run("run", "--agents", 2, "--runs", desk.runs, "small.py", ".late")

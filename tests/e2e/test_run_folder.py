@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 LOOP = """
 import os, signal
@@ -36,7 +36,6 @@ for number in me.epochs(4):
 """
 
 
-@pytest.mark.slow
 def test_a_second_command_is_refused_and_told_how_to_join(desk: Any) -> None:
     path = desk.job(until={"minutes": 5})
     first = desk.start("train", path, "--runs", desk.runs, "--json")
@@ -50,7 +49,6 @@ def test_a_second_command_is_refused_and_told_how_to_join(desk: Any) -> None:
     assert desk.train(path, "--resume", "--set", "until={epochs: 1}").code == 0
 
 
-@pytest.mark.slow
 def test_a_killed_first_agent_leaves_the_best_weights(desk: Any) -> None:
     (desk.folder / "train.py").write_text(LOOP)
     done = desk.run("run", "--agents", 2, "--strategy", "all-reduce", "--json", "train.py")

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support import losses
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 HEAD = """
 import atexit, os, sys, time, torch, torch.distributed as dist
@@ -68,7 +68,6 @@ def start(desk, text, *options):
     return desk.start("run", "--agents", 2, "--json", "--runs", desk.runs, *options, "small.py")
 
 
-@pytest.mark.slow
 def test_twenty_losses_give_the_mean_gradient_of_the_ranks(desk):
     shutil.copy(losses.__file__, desk.folder)
     end = desk.finish(start(desk, TWENTY_LOSSES, "--exact", "--ranks", 3))
@@ -79,7 +78,6 @@ def test_twenty_losses_give_the_mean_gradient_of_the_ranks(desk):
     assert desk.run("audit", "small", "--json").answer["exact"] is None
 
 
-@pytest.mark.slow
 def test_a_script_that_only_looks_for_its_rank_keeps_shared_batches(desk):
     end = desk.finish(start(desk, JOINS))
     assert end.code == 0, end.err
@@ -87,7 +85,6 @@ def test_a_script_that_only_looks_for_its_rank_keeps_shared_batches(desk):
     assert "<world size> None" in end.err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "words"),
     [
@@ -104,7 +101,6 @@ def test_a_mistake_ends_the_run_and_is_named(desk, text, words):
     assert desk.await_empty() == []
 
 
-@pytest.mark.slow
 def test_the_ranks_outlive_their_coordinator_and_save_before_their_agent_leaves(desk):
     run = start(desk, UNTIL_TOLD)
 

@@ -10,7 +10,7 @@ from xml.etree import ElementTree as xml
 import pytest
 from safetensors.torch import load_file
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "09_knowledge" / "job.yaml"
 TASK = {
@@ -29,7 +29,6 @@ def apart(tasks: dict[str, Any], **changes: Any) -> dict[str, Any]:
     return {"task": task, "knowledge": sharing, "strategy": "auto", "batch": 16, **changes}
 
 
-@pytest.mark.slow
 def test_local_and_joined_agents_train_several_tasks_and_share_knowledge(
     desk: Any,
 ) -> None:
@@ -75,7 +74,6 @@ def _check_words(desk: Any) -> None:
     assert (refused.code, refused.err.count("\n")) == (2, 1)
 
 
-@pytest.mark.slow
 def test_the_example_runs_in_this_process(desk: Any) -> None:
     finished = desk.run("train", EXAMPLE, "--set", "until.steps=30", "--json", "--runs", desk.runs)
     assert finished.code == 0, finished.err

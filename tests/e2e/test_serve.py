@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from coterie.cli import app
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 BODY = json.dumps({"instances": [[1, 0, 0, 0, 0, 0, 0, 0]]}).encode()
 
@@ -21,7 +21,6 @@ def ask(url, path, body=None):
         return json.load(response)
 
 
-@pytest.mark.slow
 def test_a_run_answers_with_newer_weights_as_soon_as_it_has_them(desk, monkeypatch):
     def train(*words):
         done = CliRunner().invoke(app, ["train", str(job), "--runs", str(desk.runs), *words])

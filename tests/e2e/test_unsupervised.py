@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 NET = """
 from torch import nn
@@ -17,7 +17,6 @@ def through_4():
 """
 
 
-@pytest.mark.slow
 def test_an_autoencoder_is_trained_in_a_pipeline_and_audited(desk: Any) -> None:
     (desk.folder / "nets.py").write_text(NET)
     job = desk.job(

@@ -11,10 +11,9 @@ import pytest
 from coterie.monitor.log_lines import read_transcript
 from coterie.runs.log.audit import audit
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
-@pytest.mark.slow
 def test_another_machine_joins_and_runs_code_only_if_allowed(desk: Any) -> None:
     elsewhere = desk.folder / "elsewhere"
     elsewhere.mkdir()

@@ -18,6 +18,8 @@ from coterie.transport.control.messages import SERVER
 from coterie.world import World
 from tests.engines.conftest import finished_epochs
 
+pytestmark = pytest.mark.slow
+
 Play = Callable[..., Any]
 Pairs = tuple[tuple[str, str], ...]
 
@@ -39,7 +41,6 @@ def cut_off(pairs: Pairs, latency_s: float = 1e-5) -> Callable[..., Simulation]:
     return engine
 
 
-@pytest.mark.slow
 def test_by_a_server_they_learn_the_same_as_peer_to_peer(played: Play) -> None:
     run = played("auto", num_epochs=20.0, engine=cut_off((("a", "b"),)))
     assert run.of("error") == run.of("offence") == []
@@ -49,7 +50,6 @@ def test_by_a_server_they_learn_the_same_as_peer_to_peer(played: Play) -> None:
     assert all(torch.equal(run.agreed[0], other_N) for other_N in run.agreed[1:])
 
 
-@pytest.mark.slow
 def test_a_change_of_strategy_waits_until_the_server_has_closed_its_rounds(
     played: Play,
 ) -> None:
@@ -62,7 +62,6 @@ def test_a_change_of_strategy_waits_until_the_server_has_closed_its_rounds(
     assert finished_epochs(run.audit) == tuple(range(50))
 
 
-@pytest.mark.slow
 @settings(max_examples=5)
 @given(PAIRS, st.lists(MISHAPS | OF_THE_SERVER | OF_THE_COORDINATOR, max_size=3), st.booleans())
 def test_no_sample_is_lost_or_repeated_whoever_dies_or_is_stopped(
@@ -75,7 +74,6 @@ def test_no_sample_is_lost_or_repeated_whoever_dies_or_is_stopped(
     assert finished_epochs(run.audit) == (0, 1, 2, 3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pairs", [(), (("a", "c"),)])
 def test_a_member_that_is_cut_off_during_link_probes_takes_part_in_all_of_them(
     played: Play, pairs: Pairs

@@ -23,6 +23,8 @@ from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.world import Device, Link, World
 
+pytestmark = pytest.mark.slow
+
 NUM_TRAIN, BATCH, WIDTH = 3_200, 32, 64
 INPUTS = torch.randn(NUM_TRAIN, 4, generator=torch.Generator().manual_seed(1))
 TARGETS = (INPUTS @ torch.randn(4, 3, generator=torch.Generator().manual_seed(2))).argmax(1)
@@ -83,7 +85,6 @@ def _small_models_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(layers, "MIN_MODEL_BYTES", 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("worker_group", ["crew=('b', 'a')", "micro_batches=8"])
 def test_a_pipeline_equals_gradients_averaged_over_the_whole_batch(worker_group: str) -> None:
     cut = f"chain(Every(1), Pipeline(('4',), {worker_group}), Reduce(), Outer(1.0))"
@@ -94,7 +95,6 @@ def test_a_pipeline_equals_gradients_averaged_over_the_whole_batch(worker_group:
     )
 
 
-@pytest.mark.slow
 def test_over_slow_links_a_pipeline_is_chosen_and_over_fast_ones_it_is_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -109,7 +109,6 @@ def test_over_slow_links_a_pipeline_is_chosen_and_over_fast_ones_it_is_not(
         assert is_each_sample_learned_once(outcome)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("names", ["ab", "abc"])
 def test_a_death_in_a_worker_group_loses_no_sample(
     names: str, monkeypatch: pytest.MonkeyPatch
@@ -126,7 +125,6 @@ def test_a_death_in_a_worker_group_loses_no_sample(
     assert is_each_sample_learned_once(outcome)
 
 
-@pytest.mark.slow
 def test_stages_are_cut_again_when_one_becomes_slower(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

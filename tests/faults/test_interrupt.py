@@ -9,7 +9,7 @@ from typing import Any
 import psutil
 import pytest
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 AGENTS = {"one": 1, "two": 2}  # by run
 
@@ -21,7 +21,6 @@ def start(desk: Any, **keys: Any) -> dict[str, subprocess.Popen[str]]:
     return {run: desk.start("train", jobs[run], "--json", "--runs", desk.runs) for run in jobs}
 
 
-@pytest.mark.slow
 def test_an_interrupted_run_resumes_with_another_number_of_agents(desk: Any) -> None:
     before, resumed = {}, {}
     for run, process in start(desk).items():
@@ -53,7 +52,6 @@ def test_an_interrupted_run_resumes_with_another_number_of_agents(desk: Any) -> 
         assert saved == [before[run]["steps"], goal]
 
 
-@pytest.mark.slow
 def test_a_second_interrupt_ends_the_run_at_once(desk: Any) -> None:
     # An interrupted evaluation would save the training before it.
     for run, process in start(desk, score_every=10**6).items():
@@ -71,7 +69,6 @@ def test_a_second_interrupt_ends_the_run_at_once(desk: Any) -> None:
     assert not desk.await_empty()
 
 
-@pytest.mark.slow
 def test_sigterm_to_every_process_saves_all_that_was_trained(desk: Any) -> None:
     keys = {"until": {"minutes": 5}, "checkpoint_every_s": 1e6, "strategy": "parameter-server"}
     command = desk.start("train", desk.job(agents=2, **keys), "--json", "--runs", desk.runs)

@@ -12,7 +12,7 @@ import pytest
 from coterie.machine.processes.child_process import MAX_RESTARTS
 from coterie.runs.checkpoints.checkpoint import newest_checkpoint
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 SUSPECTED = ("guest", "suspected")
 MOUNTED = """
@@ -26,7 +26,6 @@ def mounted():
 """
 
 
-@pytest.mark.slow
 def test_when_the_command_is_killed_its_processes_save_the_state_and_end(
     desk: Any,
 ) -> None:
@@ -42,7 +41,6 @@ def test_when_the_command_is_killed_its_processes_save_the_state_and_end(
     assert "checkpoint" in kinds
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_processes", [2, 4], ids=["coordinator", "agents"])
 def test_when_the_command_is_killed_at_its_start_its_processes_end(
     num_processes: int, desk: Any
@@ -56,7 +54,6 @@ def test_when_the_command_is_killed_at_its_start_its_processes_end(
     assert not desk.await_empty()
 
 
-@pytest.mark.slow
 def test_a_coordinator_that_keeps_dying_ends_the_run_and_keeps_its_checkpoints(
     desk: Any,
 ) -> None:
@@ -82,7 +79,6 @@ def test_a_coordinator_that_keeps_dying_ends_the_run_and_keeps_its_checkpoints(
     assert resumed.answer["samples_lost"] == resumed.answer["samples_repeated"] == 0
 
 
-@pytest.mark.slow
 def test_a_run_continues_by_itself_when_all_members_die(desk: Any) -> None:
     """First from its start, then from a checkpoint, with a remote agent that was cut off."""
     job = desk.job(
@@ -130,7 +126,6 @@ def test_a_run_continues_by_itself_when_all_members_die(desk: Any) -> None:
     assert not desk.await_empty()
 
 
-@pytest.mark.slow
 def test_a_refused_restart_keeps_the_checkpoints(desk: Any) -> None:
     """The disk with the data is gone when all members are dead."""
     with (desk.folder / "shop.py").open("a") as shop:

@@ -20,6 +20,7 @@ WHY = why_unshaped()
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(bool(WHY), reason=f"no links can be laid here: {WHY}"),
+    pytest.mark.slow,
 ]
 SOURCES = Path(__file__).parents[2] / "src"
 HOSTS = ("ann", "bob", "cid")
@@ -90,7 +91,6 @@ def run(shared_desk: Any) -> Iterator[Run]:
         yield Run(shared_desk, bed)
 
 
-@pytest.mark.slow
 def test_a_member_that_is_cut_off_returns_with_its_link(run: Run) -> None:
     before = run.last
     run.bed.cut("bob")
@@ -103,7 +103,6 @@ def test_a_member_that_is_cut_off_returns_with_its_link(run: Run) -> None:
     run.assert_whole()
 
 
-@pytest.mark.slow
 def test_no_member_is_suspected_on_a_saturated_slow_link(run: Run) -> None:
     before = run.last
     for host in HOSTS:

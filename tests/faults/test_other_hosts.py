@@ -21,6 +21,7 @@ WHY = why_unshaped()
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(bool(WHY), reason=f"no links can be laid here: {WHY}"),
+    pytest.mark.slow,
 ]
 SOURCES = Path(__file__).parents[2] / "src"
 EARLY, LATE = "ann", "bob"
@@ -72,7 +73,6 @@ class Gathering:
         assert audit(self.desk.events()).is_exact
 
 
-@pytest.mark.slow
 def test_hosts_behind_firewalls_join_before_and_while_a_run_goes_on(desk: Any) -> None:
     with beds.testbed([Host(EARLY), Host(LATE)]) as bed:
         run = Gathering(desk, bed, "parameter-server()", deterministic=True)  # all at work
@@ -84,7 +84,6 @@ def test_hosts_behind_firewalls_join_before_and_while_a_run_goes_on(desk: Any) -
         run.end()
 
 
-@pytest.mark.slow
 def test_members_keep_working_when_server_and_coordinator_are_replaced(
     desk: Any,
 ) -> None:
@@ -111,7 +110,6 @@ def test_members_keep_working_when_server_and_coordinator_are_replaced(
         run.end()
 
 
-@pytest.mark.slow
 def test_a_server_is_started_if_hosts_cannot_connect_to_one_another(desk: Any) -> None:
     with beds.testbed([Host(EARLY), Host(LATE)]) as bed:
         run = Gathering(desk, bed, "auto", "--wait", "2", task=SLOW_DISK)

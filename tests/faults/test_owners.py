@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 TASK = {
     "trunk": {"call": "torch.nn:Linear", "with": {"in_features": 8, "out_features": 8}},
@@ -24,7 +24,6 @@ TASK = {
 }
 
 
-@pytest.mark.slow
 def test_another_agent_trains_the_task_of_a_killed_owner(
     desk: Any,
 ) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import psutil
 import pytest
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 TASK = {
     "model": "shop:net",
@@ -19,7 +19,6 @@ TASK = {
 }
 
 
-@pytest.mark.slow
 def test_tasks_survive_the_loss_of_agents_server_and_coordinator(
     desk: Any,
 ) -> None:

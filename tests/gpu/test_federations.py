@@ -8,6 +8,8 @@ import pytest
 from tests.support.delivered import command, write_rows
 from tests.support.llm.finetuning import base_model as base_model
 
+pytestmark = pytest.mark.slow
+
 TABLE = """
 name: federated
 task: {kind: table, train: rows.csv, label: city, classes: [Oslo, Lima, 北京],
@@ -19,7 +21,6 @@ federation: {guests: 2, scored_by: guests}
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "--set privacy.epsilon=8 --set privacy.unit=record"])
 @pytest.mark.parametrize("data", ["rows.csv", "chats.jsonl"])
 def test_guests_send_scores(gpu, data, options):

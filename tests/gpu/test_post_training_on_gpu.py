@@ -13,6 +13,8 @@ from tests.support.llm import post_training as plain
 from tests.support.llm.chats import write
 from tests.support.llm.post_training import peft
 
+pytestmark = pytest.mark.slow
+
 threads = plain.threads
 
 AMPERE, TURING = 8, 7
@@ -58,7 +60,6 @@ def plain_loss(root, objective, tolerance):
     return {"dpo": plain.dpo_loss(other), "grpo": grpo, "distillation": distillation}[objective]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("major", [AMPERE, TURING])
 @pytest.mark.parametrize("objective", OBJECTIVES)
 def test_a_gpu_learns_what_the_cpu_learns_from_the_same_samples(

@@ -129,16 +129,10 @@ for (inputs,) in loader:
 }
 
 
-def script_cases():
-    for kind in LOOPS:
-        for trains_all in (False, True):
-            marks = [] if (kind, trains_all) == ("bfloat16", True) else [pytest.mark.slow]
-            yield pytest.param(kind, trains_all, marks=marks)
-
-
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize(("kind", "trains_all"), [*script_cases()])
+@pytest.mark.parametrize("trains_all", [False, True])
+@pytest.mark.parametrize("kind", LOOPS)
 def test_one_agent_needs_at_most_5_percent_more(gpu, tmp_path, monkeypatch, kind, trains_all):
     monkeypatch.chdir(tmp_path)
     script = tmp_path / "train.py"

@@ -10,7 +10,7 @@ import torch
 
 from tests.support import unchanged_runs
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SCRIPTS = Path(__file__).with_name("scripts")
 SHARED, REAL = ("--script-mode", "shared-batches", "--ranks", 2), ("--script-mode", "real-ranks")
 EXACT, FLOAT16, BFLOAT16 = 1e-5, 1e-3, 1e-2
@@ -31,7 +31,6 @@ class GpuRuns(unchanged_runs.UnchangedRuns):
         return super()._fork(log, *words, CUDA_VISIBLE_DEVICES=gpu, **variables)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "options", "flags", "tolerance"),
     [

@@ -52,8 +52,8 @@ def _without_compiler():
         yield
 
 
-def in_ci(names, *quick):
-    return [pytest.param(each, marks=[] if each in quick else [pytest.mark.slow]) for each in names]
+def slow_except(names, *fast):
+    return [pytest.param(each, marks=[] if each in fast else [pytest.mark.slow]) for each in names]
 
 
 def allocated_bytes():
@@ -151,7 +151,7 @@ SHAPES = {  # sizes, tokens of an example, whether it recomputes, and options of
 }
 
 
-@pytest.mark.parametrize("shape", in_ci(SHAPES, "float32", "full-wide"))
+@pytest.mark.parametrize("shape", slow_except(SHAPES, "float32", "full-wide"))
 def test_a_whole_model_takes_the_predicted_memory(gpu, tmp_path, shape):
     sizes, num_tokens, recomputes, options = SHAPES[shape]
     before_bytes = allocated_bytes()
@@ -181,7 +181,7 @@ STAGES = {  # sizes, shard, bits or None for full training, and how it runs
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shape", in_ci(STAGES, "4-bits", "first-full"))
+@pytest.mark.parametrize("shape", STAGES)
 def test_a_stage_takes_the_predicted_memory(gpu, tmp_path, shape):
     sizes, place, bits, mode = STAGES[shape]
     tiny_llama.save_llama(tmp_path, **sizes)
@@ -296,7 +296,7 @@ def smallest_card_mib(folder, length):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shape", in_ci(["deep", "wordy"], "deep"))
+@pytest.mark.parametrize("shape", ["deep", "wordy"])
 def test_finetune_runs_as_planned_on_the_smallest_card(gpu, tmp_path, monkeypatch, shape):
     monkeypatch.chdir(tmp_path)
     tiny_llama.save_llama("base", **{"deep": WIDE, "wordy": WORDY}[shape])

@@ -29,10 +29,7 @@ TASKS = {
     "split model": {**OWN, "blocks": "."},
 }
 SCRIPTS = {"shared batches": "python", "real ranks": "torchrun"}
-OPTIONS = [
-    *("nothing", "ship share backup"),
-    *(pytest.param(each, marks=pytest.mark.slow) for each in ("ship", "share", "backup")),
-]
+OPTIONS = ["nothing", "ship share backup", "ship", "share", "backup"]
 
 
 @pytest.mark.slow

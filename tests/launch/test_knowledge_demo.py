@@ -9,8 +9,9 @@ import pytest
 
 from coterie.launch.demos.knowledge_demo import ARMS, NUM_AGENTS, compare_arms
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_both_arms_use_the_same_samples_and_one_shares_knowledge(tmp_path: Path) -> None:
     events: list[dict[str, Any]] = []
     outcome = compare_arms("demo", tmp_path, events.append, seeds=(0,), steps=20)

@@ -59,6 +59,7 @@ def test_a_layer_with_weight_normalization_is_not_taken_for_a_router():
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", other_names())
 def test_no_architecture_crashes_or_differs(name, tmp_path):
     try:

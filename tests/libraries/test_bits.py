@@ -128,6 +128,7 @@ def test_runs_and_adapters_keep_what_they_have_learned(base, kind, bits):
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", families.FAMILIES)
 def test_each_family_generates_in_4_bits(name, tmp_path, monkeypatch):
     monkeypatch.setattr("coterie.llm.quantization.rounding_plan.MIN_SIDE", 16)

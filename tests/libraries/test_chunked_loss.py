@@ -22,9 +22,6 @@ from tests.libraries.families import (
     transformers,
 )
 
-# These cap or scale their logits, tie their head, and route tokens among experts.
-IN_CI = ("gemma4-e", "granite4", "muse-glimmer", "qwen3-moe")
-
 
 def tiny(name):
     config = family_config(name)
@@ -70,6 +67,7 @@ def check_chunks(model, max_kept_tokens=1000):
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", FAMILIES)
 def test_a_family_keeps_its_loss_and_gradients(name, monkeypatch):
     monkeypatch.setattr(fused_attention, "BAND_QUERIES", 6)

@@ -343,6 +343,7 @@ def test_shards_compute_what_the_whole_model_does(bits, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", families.FAMILIES)
 def test_rounded_activations_keep_each_family_on_its_path(name, use_kernel, tmp_path, monkeypatch):
     monkeypatch.setattr("coterie.llm.quantization.rounding_plan.MIN_SIDE", 16)

@@ -12,7 +12,7 @@ from tests.support.gradient_edits import EDITS, clip
 from tests.support.losses import make_model, make_samples
 from tests.support.shared_losses import NUM_SAMPLES, assert_exact, weights_of
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.slow]
 separate_threads = shared.separate_threads
 SAMPLES = TensorDataset(*make_samples(NUM_SAMPLES))
 
@@ -68,7 +68,6 @@ def read(model):
     return sum(parameter.grad.norm() for parameter in model.parameters())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("edit", [*EDITS, clip, read])
 @pytest.mark.parametrize("script", [with_accelerate, with_lightning, with_trainer])
 def test_an_edit_after_every_micro_batch_is_exact(script, edit):

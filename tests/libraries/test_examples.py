@@ -27,7 +27,6 @@ TASKS = {
     "14_transforms": "torch",
     "15_sklearn": "sklearn",
 }
-TASKS_IN_CI = {"10_transformers", "13_lightning"}
 LOOPS = {"11_lora": "peft", "16_streams": "datasets"}
 
 # A Keras model in a loop of one's own, where callbacks have the model.

@@ -21,12 +21,13 @@ from tests.libraries.families import FAMILIES, save_family, save_full_size_confi
 from tests.libraries.family_checks import COLUMNS, RECORDS, WORKS, Checks, peft
 from tests.support.desk import COTERIE
 
+pytestmark = [pytest.mark.slow, pytest.mark.sweep]
+
 PAGE = Path(__file__).parents[2] / "docs/reference/models.md"
 MAX_RECOMPUTED_TOKENS = 100
 LARGE_CLUSTER = ["--agents", "16", "--memory", "400GB"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FAMILIES)
 def test_a_family_works_as_the_manual_says(name, tmp_path):
     checks = Checks(save_family(name, tmp_path / "base"), tmp_path)
@@ -49,17 +50,8 @@ def plan(folder, *options):
     return json.loads(result.stdout)
 
 
-def plans():
-    """A plan tests the split of all blocks, so most are too slow for CI."""
-    for name in FAMILIES:
-        for mode, options in ("train", []), ("serve", ["--serve"]):
-            is_quick = (name, mode) in [("gemma4-moe", "serve"), ("nemotron-h", "train")]
-            marks = [] if is_quick else [pytest.mark.slow]
-            yield pytest.param(name, options, marks=marks, id=f"{name}-{mode}")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("name", "options"), [*plans()])
+@pytest.mark.parametrize("options", [[], ["--serve"]], ids=["train", "serve"])
+@pytest.mark.parametrize("name", FAMILIES)
 def test_a_full_size_model_is_planned_without_its_weights(name, options, tmp_path):
     found = plan(save_full_size_config(name, tmp_path), *options)
     config = transformers.AutoConfig.from_pretrained(tmp_path)
@@ -71,7 +63,6 @@ def test_a_full_size_model_is_planned_without_its_weights(name, options, tmp_pat
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gemma4-e", "qwen3.5", "nemotron-h"])
 def test_the_commands_split_serve_and_export_a_family(name, tmp_path):
     def coterie(*arguments):

@@ -15,10 +15,9 @@ from tests.support.examples import EXAMPLES, PATIENCE_S, output
 from tests.support.llm.encoders import WORDS, save, transformers
 
 peft = pytest.importorskip("peft", reason="make test-libraries installs it")
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
-@pytest.mark.slow
 def test_adapters_are_trained_resumed_and_opened(
     desk: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

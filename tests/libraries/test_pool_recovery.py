@@ -13,13 +13,12 @@ import pytest
 from coterie.errors import EXIT_FAILED
 from tests.support import pools
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 STAGES = (pools.PredictionStages, pools.GenerationStages, pools.TrainingStages)
-KINDS = [pytest.param(kind, marks=pytest.mark.slow) for kind in (pools.Replicas, *STAGES)]
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [pools.Replicas, *STAGES])
 def test_agents_join_update_and_recover(desk, kind):
     """The steps share their processes, because starting them takes most of the time."""
     pool = kind(desk)

@@ -22,19 +22,13 @@ from tests.libraries.families import FAMILIES, VOCABULARY_SIZE, save_family, sav
 from tests.support.llm import post_training as plain
 from tests.support.llm.chats import transformers
 from tests.support.llm.post_training import GRPO, peft
-from tests.support.llm.split_families import in_ci, whole_model
+from tests.support.llm.split_families import sweep, whole_model
 from tests.support.llm.token_trees import random_samples
 
 root, threads = plain.root, plain.threads
 
 LR, NUM_STEPS = 0.1, 2
 OBJECTIVES = {"dpo": {}, "grpo": GRPO | {"max_lag": 0}}
-IN_CI = {("lfm2", "grpo"), ("qwen3-moe", "dpo")}
-CASES = [
-    pytest.param(name, objective, marks=[] if (name, objective) in IN_CI else [pytest.mark.slow])
-    for name in (*FAMILIES, "gpt2")
-    for objective in OBJECTIVES
-]
 
 
 def save_base(name, folder):
@@ -65,7 +59,9 @@ def with_adapter(model, names):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "objective"), CASES)
+@pytest.mark.sweep
+@pytest.mark.parametrize("objective", OBJECTIVES)
+@pytest.mark.parametrize("name", [*FAMILIES, "gpt2"])
 def test_a_family_trains_and_generates_like_peft(root, threads, name, objective):
     model, reference = (save_base(name, root / name) for _ in range(2))
     assert_like_peft(model, reference, train(root, objective, model=name), threads, objective)
@@ -120,7 +116,7 @@ def test_a_quantised_learner_agrees_with_its_generator_and_its_reference(
     assert max(differences if objective == "grpo" else differences[:1]) < 1e-3
 
 
-@pytest.mark.parametrize("name", in_ci("gemma3"))
+@pytest.mark.parametrize("name", sweep(FAMILIES, representative="gemma3"))
 def test_a_long_row_equals_separate_sequences(tmp_path, monkeypatch, name):
     monkeypatch.setattr(CausalShard, "logit_tokens", 50)
     model, source = save_base(name, tmp_path), ModelSource.named(tmp_path)

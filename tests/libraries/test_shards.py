@@ -25,16 +25,13 @@ from coterie.shards.check import check_architecture
 from coterie.shards.traits import traits_of
 from tests.libraries.tiny_models import transformers
 from tests.support.llm.shards import FAMILIES, SPLIT, TOKENS, built, saved
+from tests.support.llm.split_families import sweep
 
 WHOLE = (Shard(0, 3, True),)
 LORA = LoraSpec(rank=2)
 LENGTHS = [5, 7]
 LABELS = TOKENS.flip(0)
 POSITIONS = torch.cat([torch.arange(length) for length in LENGTHS])
-
-
-def in_ci(*families):
-    return [f if f in families else pytest.param(f, marks=pytest.mark.slow) for f in FAMILIES]
 
 
 def trained(shards):
@@ -65,7 +62,7 @@ def train(parameters, compute_loss):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lora", [LORA, None], ids=["lora", "full"])
-@pytest.mark.parametrize("family", in_ci("gemma3_text", "gpt2", "qwen3_moe"))
+@pytest.mark.parametrize("family", FAMILIES)
 def test_training_equals_that_of_the_whole_model(family, lora, tmp_path, monkeypatch):
     monkeypatch.setattr(causal_lm, "CHUNK_LOGITS", 0)
     monkeypatch.setattr(causal_lm, "MIN_CHUNK_TOKENS", 5)
@@ -78,7 +75,7 @@ def test_training_equals_that_of_the_whole_model(family, lora, tmp_path, monkeyp
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.parametrize("family", in_ci("gemma3_text"))
+@pytest.mark.parametrize("family", sweep(FAMILIES, representative="gemma3_text"))
 def test_the_check_accepts_known_families(family, tmp_path):
     source, _ = saved(family, tmp_path)
     check_architecture(source)

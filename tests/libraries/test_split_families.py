@@ -24,8 +24,8 @@ from coterie.shards.flow import trace_flow
 from coterie.shards.split_size import split_size
 from coterie.shards.traits import traits_of
 from coterie.stages.training.codecs import LOSSY_CODECS, decode, encode
-from tests.libraries.families import save_family, save_full_size_config, transformers
-from tests.support.llm.split_families import in_ci, whole_model
+from tests.libraries.families import FAMILIES, save_family, save_full_size_config, transformers
+from tests.support.llm.split_families import whole_model
 
 pytest.importorskip("peft")
 LORA = LoraSpec(rank=2)
@@ -64,7 +64,8 @@ def plan(folder, *options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", in_ci("gemma4-e", "gemma3n", "qwen4"))
+@pytest.mark.sweep
+@pytest.mark.parametrize("name", FAMILIES)
 def test_all_gradients_equal_those_of_transformers(name, tmp_path):
     shards, whole = three_shards(tiny(name, tmp_path), trains_all=True), whole_model(name, tmp_path)
     torch.autograd.backward([loss := split_loss(shards, recomputes=True), whole_loss(whole)])
@@ -76,8 +77,9 @@ def test_all_gradients_equal_those_of_transformers(name, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-@pytest.mark.parametrize("name", in_ci("gemma4-e"))
+@pytest.mark.parametrize("name", FAMILIES)
 def test_weights_in_16_bits_stay_compact(name, dtype, tmp_path, monkeypatch):
     source = tiny(name, tmp_path, torch.bfloat16)
     shards = three_shards(source, bits=16, lora=LORA, dtype=dtype)
@@ -148,7 +150,8 @@ def test_the_check_covers_cuts_in_the_middle(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", in_ci("granite4"))
+@pytest.mark.sweep
+@pytest.mark.parametrize("name", FAMILIES)
 def test_full_size_configurations_are_planned(name, tmp_path):
     assert traits_of(full_size(name, tmp_path)).tiny.config != full_size(name, tmp_path).config
     options = "--agents", "4", "--stages", "4", "--memory", "2000GB", "--json"

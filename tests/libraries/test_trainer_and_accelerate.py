@@ -11,7 +11,7 @@ from tests.libraries.forked_runs import Runs
 from tests.support.refusals import refusal
 
 pytest.importorskip("accelerate", reason="make test-libraries installs it")
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 TRAINER, ACCELERATE = "with_trainer.py", "with_accelerate.py"
 EVALUATED = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "save_total_limit": 2}
 BEST = {**EVALUATED, "load_best_model_at_end": True, "patience": 2, "num_train_epochs": 9}
@@ -22,7 +22,6 @@ def runs(desk: Any) -> Runs:
     return Runs(desk)
 
 
-@pytest.mark.slow
 def test_trainer_stops_early_and_loads_the_best_model_although_the_saving_agent_dies(runs: Runs):
     runs.compare(TRAINER, {**BEST, "kills": ["shared"]})
     state = json.loads((runs.shared / "trainer_state.json").read_text())
@@ -30,7 +29,6 @@ def test_trainer_stops_early_and_loads_the_best_model_although_the_saving_agent_
     assert "global batch size of 10 (2 accumulated batches of 5)" in str(runs.events())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("own_loss", [False, True])
 def test_accelerate_repeats_the_step_in_which_the_main_process_dies(runs: Runs, own_loss: bool):
     runs.compare(ACCELERATE, {"kills": [4], "own_loss": own_loss})
@@ -38,7 +36,6 @@ def test_accelerate_repeats_the_step_in_which_the_main_process_dies(runs: Runs, 
     assert "gathers or reduces" not in str(runs.events())
 
 
-@pytest.mark.slow
 def test_accelerate_agents_follow_one_plateau_schedule_and_warn_of_partial_metrics(runs: Runs):
     runs.compare(
         ACCELERATE, {"plateau": True, "epochs": 3}, "--set", "loss_reduction=mean", num_agents=2
@@ -47,7 +44,6 @@ def test_accelerate_agents_follow_one_plateau_schedule_and_warn_of_partial_metri
     assert "gathers or reduces at with_accelerate.py" in str(runs.events())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_trainer_repeats_a_cut_step_whose_loss_has_changed(runs: Runs, accumulate: int):
     options = {"model": "bert", "max_steps": 104, "changes_at": 100, "learning_rate": 0.01}
@@ -56,13 +52,11 @@ def test_trainer_repeats_a_cut_step_whose_loss_has_changed(runs: Runs, accumulat
     assert "Agents train on whole micro-batches" in str(runs.events())
 
 
-@pytest.mark.slow
 def test_a_learning_rate_that_only_the_main_process_changes_is_reported(runs: Runs):
     runs.together(ACCELERATE, {"decay_on_main": True}, num_agents=2)
     assert "their weights would diverge" in str(runs.events())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "options"),
     [
@@ -97,7 +91,6 @@ def test_the_result_equals_the_plain_one(runs: Runs, script: str, options: dict[
     runs.compare(script, options, "--set", "loss_reduction=mean")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("script", "step"), [(TRAINER, 4), (ACCELERATE, 1)])
 def test_a_checkpoint_from_within_an_epoch_resumes_as_it_does_alone(runs: Runs, script, step):
     options = {"save_steps": 4, "num_train_epochs": 3}
@@ -106,7 +99,6 @@ def test_a_checkpoint_from_within_an_epoch_resumes_as_it_does_alone(runs: Runs, 
     runs.compare(script, {**options, "resume": str(earlier / f"checkpoint-{step}")})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "options"),
     [
@@ -123,7 +115,6 @@ def test_an_agent_that_has_returned_saves_the_plain_result(runs: Runs, script, o
     runs.compare(script, {**options, **epochs, "kills": [5, 56]}, num_agents=2, num_restarts=1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("script", [TRAINER, ACCELERATE])
 def test_a_stopped_run_resumes(runs: Runs, script: str):
     runs.alone(script, {})
@@ -133,7 +124,6 @@ def test_a_stopped_run_resumes(runs: Runs, script: str):
     assert runs.weight_difference() < 1e-5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kills", [[], [4]])
 def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[int]):
     options = {**EVALUATED, "max_steps": 7, "kills": kills}
@@ -143,7 +133,6 @@ def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[in
     assert ("are not trained" in str(runs.events())) == bool(kills)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "options", "flag", "message"),
     [

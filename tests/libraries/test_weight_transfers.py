@@ -39,6 +39,8 @@ from tests.support.fetch_channel import FetchChannel, use_cache
 from tests.support.llm.split_generation import save_run, saved
 from tests.support.served_run import NETS, make_run
 
+pytestmark = pytest.mark.slow
+
 BLOCK_BYTES, WINDOW_BYTES = 256, 8192
 MAX_COMMANDS = 4
 SERVICES = {
@@ -168,7 +170,6 @@ async def replica(source, link):
     check_loaded(source, app.model.module.state_dict())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("receive", "save"),
     [

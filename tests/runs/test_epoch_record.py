@@ -10,6 +10,8 @@ from coterie.runs.log.event_log import read
 from tests.stages.threads import use_threads
 from tests.support.own_model_runs import POINTS, train
 
+pytestmark = pytest.mark.slow
+
 TASK = {**POINTS, "metrics": {"accuracy": "tests.support.federations:accuracy"}}
 KEYS = {"batch": 3, "until": {"epochs": 3}}  # An epoch has 10 samples and 4 steps.
 
@@ -18,7 +20,6 @@ def values(run, kind, field):
     return [event[field] for event in read(run.folder / "events.jsonl") if event["kind"] == kind]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "task", [TASK, {**TASK, "blocks": ".", "stages": 2}], ids=["one device", "split"]
 )

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 PROLOGUE = """
 import os, shutil, sys
 from pathlib import Path
@@ -23,7 +25,6 @@ log.write("5"), log.close()
 """
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform == "win32", reason="It uses the shell.")
 def test_the_set_up_of_a_returning_script_changes_no_file(tmp_path):

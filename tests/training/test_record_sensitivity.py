@@ -13,6 +13,8 @@ from coterie.tasks.supervised import Supervised
 from coterie.training import record_privacy
 from coterie.training.record_privacy import RecordPrivacy
 
+pytestmark = pytest.mark.slow
+
 NUM_RECORDS, CLIP = 24, 0.5
 PRIVACY = Privacy(epsilon=2, unit="record", clip=CLIP, noise=4)
 WEIGHTS = torch.tensor([1.0, 100.0])
@@ -148,7 +150,6 @@ def released_sum(monkeypatch, records, drawn, change=lambda net, hidden: hidden,
     return gradient * NUM_RECORDS / CLIP
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", TASKS)
 def test_sensitivity_on_neighbouring_datasets(monkeypatch, name):
     generator, draw = torch.Generator().manual_seed(0), random.Random(0)

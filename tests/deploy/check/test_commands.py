@@ -1,7 +1,8 @@
 import pytest
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize(
     ("case", "file", "old", "new", "said"),
     [

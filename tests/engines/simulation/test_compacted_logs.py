@@ -14,6 +14,8 @@ from coterie.runs.log import compaction
 from coterie.runs.log.audit import audit
 from tests.support.simulated_jobs import job, play
 
+pytestmark = pytest.mark.slow
+
 FAULTS = [Fault("b", 3.0, 1.0), Fault("", 6.0, 0.5, kind="coordinator"), Fault("a", 9.0)]
 
 
@@ -27,7 +29,6 @@ def restored(made: Any, lines: list[bytes]) -> tuple[object, ...]:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy", ["all-reduce", "chain(Timed(2), Reduce(), Outer(1.0))", "asynchronous(2)"]
 )

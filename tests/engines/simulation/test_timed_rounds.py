@@ -71,7 +71,7 @@ def seeds(num_quick, num):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(2, 120))
+@pytest.mark.parametrize("seed", range(120))
 def test_every_sample_enters_the_model_once_despite_faults(seed):
     given = timed_job(score_every=1 + seed % 3, checkpoint_every_s=3.0)
     links = world(latency_s=[0.005, 0.08][seed % 2])

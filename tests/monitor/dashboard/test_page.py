@@ -17,6 +17,7 @@ TIMEOUT_MS = 120_000
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(not CHROMIUM, reason="needs chromium on PATH"),
+    pytest.mark.slow,
 ]
 
 
@@ -53,7 +54,6 @@ def see(page, selector, text=""):
     return found
 
 
-@pytest.mark.slow
 def test_runs_of_the_first_release_are_shown_and_compared(page, url, tmp_path):
     for name in ("drill", "digits", "scripts"):
         stored_run(name, tmp_path)
@@ -73,7 +73,6 @@ def test_runs_of_the_first_release_are_shown_and_compared(page, url, tmp_path):
     see(page, "#compared button", "digits")
 
 
-@pytest.mark.slow
 def test_updates_leave_focus_and_open_details_and_texts_stay_texts(page, url, tmp_path):
     page.goto(f"{url}#token={TOKEN}")
     see(page, "#notice", "no runs yet")
@@ -111,7 +110,6 @@ def test_updates_leave_focus_and_open_details_and_texts_stay_texts(page, url, tm
     see(page, "figure", "Training loss1 s")
 
 
-@pytest.mark.slow
 def test_best_score_learning_rate_settings_and_runs_are_shown(page, url, tmp_path):
     best = {"path": "a/best.safetensors", "metric": "f1", "value": 0.75, "step": 8}
     for name, rate in (("a", 0.1), ("<em>b", 0.02)):
@@ -134,7 +132,6 @@ def test_best_score_learning_rate_settings_and_runs_are_shown(page, url, tmp_pat
     assert page.locator("em").count() == 0
 
 
-@pytest.mark.slow
 def test_the_queue_links_to_runs_of_other_projects_and_stop_cancels_a_job(page, tmp_path):
     queue = Queue(tmp_path / "pool")
     projects = [tmp_path / name for name in ("here", "<em>there")]
@@ -168,7 +165,6 @@ def test_the_queue_links_to_runs_of_other_projects_and_stop_cancels_a_job(page, 
     assert "s3cret" not in json.dumps(catalog.queue())
 
 
-@pytest.mark.slow
 def test_a_phone_asks_for_the_token_and_shows_a_server_in_both_themes(page, url, tmp_path):
     replicas = {"replica-0": {"per_s": 412, "open": 3, "answer_s": 0.01}}
     append(tmp_path / "unequal", *unequal_run())
@@ -193,7 +189,6 @@ def test_a_phone_asks_for_the_token_and_shows_a_server_in_both_themes(page, url,
         assert page.evaluate("document.documentElement.scrollWidth") == 340
 
 
-@pytest.mark.slow
 def test_the_buttons_save_and_stop_a_real_run_which_is_shown_afterwards(page, desk, monkeypatch):
     monkeypatch.setenv("COTERIE_DASHBOARD_PORT", "0")
     job = desk.job(until={"minutes": 10}, checkpoint_every_s=999)

@@ -5,7 +5,7 @@ import torch
 
 from tests.support.unchanged_runs import UnchangedRuns
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 EXACT = ("--exact", "--ranks", 2, "--script-mode", "shared-batches")
 
 
@@ -15,7 +15,6 @@ def plain_run(folder, **options):
     return runs
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_agents", [3, 1])
 def test_weights_metrics_and_early_stopping_equal_those_of_two_ranks(tmp_path, num_agents):
     runs = plain_run(tmp_path, patience=2)
@@ -27,7 +26,6 @@ def test_weights_metrics_and_early_stopping_equal_those_of_two_ranks(tmp_path, n
     assert torch.load(runs.shared / "result.pt")["epoch"] < 7
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -46,7 +44,6 @@ def test_variants_give_the_weights_of_two_ranks(tmp_path, options):
     runs.assert_equal("weights", "epoch", "evaluated")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("snapshots", [False, True])
 def test_an_agent_that_has_returned_saves_the_result(tmp_path, snapshots):
     runs = plain_run(tmp_path, kills=["1.2", "7.1"], returns=True, snapshots=snapshots)
@@ -55,7 +52,6 @@ def test_an_agent_that_has_returned_saves_the_result(tmp_path, snapshots):
     runs.assert_equal("weights", "epoch", "evaluated")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_steps", [6, 7])
 def test_a_run_resumes(tmp_path, num_steps):
     runs = plain_run(tmp_path)
@@ -64,7 +60,6 @@ def test_a_run_resumes(tmp_path, num_steps):
     runs.assert_equal("weights", "epoch", "evaluated")
 
 
-@pytest.mark.slow
 def test_reductions_do_not_block_local_steps(tmp_path):
     runs = plain_run(tmp_path)
     assert "is an estimate" in runs.run_shared("--ranks", 2, "--strategy", "diloco(2)")

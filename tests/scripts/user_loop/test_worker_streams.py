@@ -9,7 +9,11 @@ from coterie.scripts.user_loop.batches.batch_order import BatchOrder
 from coterie.scripts.user_loop.batches.prefetch import fetch_batch
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 
-pytestmark = [pytest.mark.processes, pytest.mark.filterwarnings("ignore:This DataLoader")]
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.filterwarnings("ignore:This DataLoader"),
+    pytest.mark.slow,
+]
 
 
 class Files(IterableDataset):
@@ -38,7 +42,6 @@ def of_prepared(loader):
             yield fetch_batch(loader, order.batch(epoch, number), samples)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("drop_last", [False, True])
 @pytest.mark.parametrize("read", [of_framework, of_prepared])
 def test_two_epochs_equal_those_of_the_loader(read, drop_last):

@@ -20,6 +20,8 @@ from coterie.serving.stages.service import load_stage, send_layers
 from coterie.serving.stages.stage import PredictionStage, write_order
 from coterie.stages.pool import in_process_agent
 
+pytestmark = pytest.mark.slow
+
 NETS = """
 import torch
 from torch import nn
@@ -109,7 +111,6 @@ async def answer_in_stages(source, outline, workers, inputs):
     return await asyncio.to_thread(model.predict, inputs)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["chain", "Shifted", "narrow", "wide", "shifted_half"])
 def test_stages_answer_as_the_whole_model(saved_run, name, monkeypatch):
     monkeypatch.setattr("coterie.serving.stages.stage.MEASURE_S", 0.0)

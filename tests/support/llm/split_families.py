@@ -1,4 +1,4 @@
-"""Loads a model of any family whole, and chooses the families that CI splits."""
+"""Loads a model of any family whole, and marks the cases of a sweep of families."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ import torch
 from tests.libraries.families import FAMILIES, transformers
 
 
-def in_ci(*names):
-    return [n if n in names else pytest.param(n, marks=pytest.mark.slow) for n in FAMILIES]
+def sweep(families, representative):
+    """Return a case for each family. Only the representative one runs on every change."""
+    marks = [pytest.mark.slow, pytest.mark.sweep]
+    return [pytest.param(name, marks=[] if name == representative else marks) for name in families]
 
 
 def whole_model(name, folder):

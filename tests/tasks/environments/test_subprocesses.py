@@ -12,11 +12,10 @@ from coterie.errors import JobError
 from coterie.tasks.environments import make_environments
 from tests.support.odd_worlds import Global
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 BOTH = np.arange(2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
@@ -37,7 +36,6 @@ def test_a_failed_copy_is_named_and_replaced_alone(fault, cause):
     assert cause in text
 
 
-@pytest.mark.slow
 def test_libsumo_gets_subprocesses_which_are_reused(monkeypatch):
     monkeypatch.setitem(sys.modules, "libsumo", None)  # This removes the stand-in after the test.
     del sys.modules["libsumo"]
@@ -52,7 +50,6 @@ def test_libsumo_gets_subprocesses_which_are_reused(monkeypatch):
     assert [each.poll() for each in processes] == [0, 0]
 
 
-@pytest.mark.slow
 def test_episodes_resume_in_a_subprocess():
     sources = (PPO("Pendulum-v1", subprocesses=each).environment_source for each in (False, True))
     here, there = (make_environments(source, 1, seed=0) for source in sources)
@@ -65,7 +62,6 @@ def test_episodes_resume_in_a_subprocess():
         assert np.array_equal(first.step(which, action)[0], second.step(which, action)[0])
 
 
-@pytest.mark.slow
 def test_a_subprocess_explains_an_invalid_environment():
     with pytest.raises(JobError, match="not a Gymnasium environment"):
         PPO(dict, subprocesses=True).build()

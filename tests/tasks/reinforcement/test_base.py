@@ -14,6 +14,8 @@ from gymnasium import spaces
 import coterie
 from coterie.training.learner import LearnerSetup, ModelLearner
 
+pytestmark = pytest.mark.slow
+
 
 class Choose(gymnasium.Env):
     """The reward is 1 for saying whether the observation is above 0.3."""
@@ -41,7 +43,6 @@ class Approach(Choose):
         return -abs(float(action[0]) - self.seen[0])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "num_steps", "least"),
     [

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 import torch
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.processes
 def test_training_and_collectives_equal_those_of_gloo(tmp_path):
     program = Path(__file__).with_name("backend_scenarios.py")

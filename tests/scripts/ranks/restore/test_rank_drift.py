@@ -5,7 +5,7 @@ import torch
 
 from tests.support.followed_ranks import Attempt, write_script
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 LOOP = """
 from coterie.scripts.ranks.restore import drift
@@ -23,7 +23,6 @@ for epoch in range(3):
 DEFAULTS = {"are_unlike": 1, "has_other_peft": 0, "is_deterministic": 0, "factor": 1 + 5e-5}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "is_realigned", "warning"),
     [

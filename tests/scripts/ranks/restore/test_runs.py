@@ -10,7 +10,7 @@ import torch
 from tests.support.desk import COTERIE
 from tests.support.followed_ranks import Attempt, assert_same_files
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 KILLS = ["0:3.7", "1:4.4"]  # the rank, the epoch and the batch
 
 
@@ -32,7 +32,6 @@ def assert_same_results(folder, plain):
         torch.testing.assert_close(torch.load(folder / path.name), torch.load(path), rtol=0, atol=0)
 
 
-@pytest.mark.slow
 def test_a_run_survives_kills_of_rank_0_and_of_another_rank(tmp_path, plain):
     screen = run(tmp_path, kills=KILLS)
     for rank in (0, 1):
@@ -41,7 +40,6 @@ def test_a_run_survives_kills_of_rank_0_and_of_another_rank(tmp_path, plain):
     assert_same_results(tmp_path, plain)
 
 
-@pytest.mark.slow
 def test_a_resumed_run_survives_kills_of_its_agents(tmp_path, plain):
     run(tmp_path, "--set", "until.steps=15")
     run(tmp_path, "--resume", "--set", "until.steps=99", kills=KILLS, kills_agent=True, skips=True)
@@ -49,7 +47,6 @@ def test_a_resumed_run_survives_kills_of_its_agents(tmp_path, plain):
     assert_same_results(tmp_path, plain)
 
 
-@pytest.mark.slow
 def test_a_script_that_cannot_skip_its_steps_repeats_them(tmp_path, plain):
     run(tmp_path, "--set", "until.steps=15")
     screen = run(tmp_path, "--resume", "--set", "until.steps=99", checks_count=True, skips=True)
