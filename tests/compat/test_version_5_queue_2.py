@@ -2,7 +2,6 @@
 
 import csv
 import importlib
-import json
 import os
 import shutil
 import sqlite3
@@ -78,16 +77,9 @@ def test_a_chain_of_waiting_jobs_runs_its_submitted_code(queue, desk, coterie):
 
 @pytest.mark.smoke
 @pytest.mark.parametrize(("run", "inputs"), [("sales", "sales.csv"), ("ratings", "pairs.csv")])
-def test_forecasts_and_ratings_are_the_same(enter, coterie, run, inputs):
+def test_forecasts_and_ratings_are_the_same(enter, run, inputs):
     enter("tables")
-    coterie("predict", f"runs/{run}", inputs, "--out", "again.json")
-    stored, new = (json.loads(Path(f"{name}.json").read_text()) for name in (run, "again"))
-    for stored_row, new_row in zip(stored, new, strict=True):
-        for column, value in stored_row.items():
-            if isinstance(value, str):
-                assert new_row[column] == value
-            else:
-                assert new_row[column] == pytest.approx(value, rel=1e-4)
+    stored_runs.check_all_columns(run, inputs)
 
 
 @pytest.mark.smoke

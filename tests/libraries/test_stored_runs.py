@@ -1,5 +1,7 @@
 """Stored runs of language models, images and scripts predict as before, and resume."""
 
+import shutil
+
 import pytest
 
 from tests.support import stored_runs
@@ -21,6 +23,12 @@ SLOW = [pytest.mark.processes, pytest.mark.slow]
 def test_predictions_are_the_same(tmp_path, monkeypatch, project, run, inputs):
     stored_runs.enter_project(project, tmp_path, monkeypatch)
     stored_runs.check_predictions(run, inputs)
+
+
+def test_an_encoder_predicts_the_same_without_its_base_model(tmp_path, monkeypatch):
+    stored_runs.enter_version("version_5_modules", tmp_path, monkeypatch)
+    shutil.rmtree("base")
+    stored_runs.check_all_columns("moods", "new.csv")
 
 
 @pytest.mark.slow

@@ -24,6 +24,23 @@ def enter_project(project, folder, monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))
 
 
+def enter_version(version, folder, monkeypatch):
+    shutil.copytree(COMPAT / version, folder, dirs_exist_ok=True)
+    monkeypatch.chdir(folder)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+
+
+def check_all_columns(run, inputs):
+    _call("predict", f"runs/{run}", inputs, "--out", "again.json")
+    stored, new = (json.loads(Path(f"{name}.json").read_text()) for name in (run, "again"))
+    for stored_row, new_row in zip(stored, new, strict=True):
+        for column, value in stored_row.items():
+            if isinstance(value, str):
+                assert new_row[column] == value
+            else:
+                assert new_row[column] == pytest.approx(value, rel=1e-4, abs=1e-6)
+
+
 def check_predictions(run, inputs, *options):
     _call("predict", f"runs/{run}", inputs, "--out", "again.json", *options)
     stored, new = (json.loads(Path(f"{name}.json").read_text()) for name in (run, "again"))
