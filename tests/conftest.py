@@ -22,7 +22,7 @@ from hypothesis import settings
 
 pytest.register_assert_rewrite("tests.support")
 
-from tests.support import warm_start  # noqa: E402
+from tests.support import suites, warm_start  # noqa: E402
 from tests.support.desk import TASK, Desk  # noqa: E402
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: tests run beside one another
@@ -46,6 +46,8 @@ settings.register_profile("thousands", deadline=None, max_examples=2000, print_b
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "coterie"))
 
 gc.set_threshold(50_000)  # With the default, garbage collection takes a tenth of the time.
+
+SYSTEM_PATHS = tuple(path for paths in suites.SYSTEM.values() for path in paths)
 
 pytest_plugins = ["tests.support.coordinator_harness", "tests.support.skips"]
 
@@ -77,6 +79,11 @@ def pytest_configure():
     # Typer builds all commands again for each invocation. Without this name, tests are only slower.
     if build := getattr(typer.testing, "_get_command", None):
         typer.testing._get_command = functools.cache(build)
+
+
+def pytest_itemcollected(item):
+    if item.nodeid.startswith(SYSTEM_PATHS):
+        item.add_marker(pytest.mark.system)
 
 
 def pytest_collection_finish():

@@ -1,4 +1,4 @@
-"""Against Flower's own servers, started here on loopback. `make test-flower` installs Flower."""
+"""Against Flower's own servers, started here on loopback. `nox -s flower` installs Flower."""
 
 import contextlib
 import importlib.util

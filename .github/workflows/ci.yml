@@ -16,18 +16,8 @@ jobs:
   check:
     runs-on: ubuntu-latest
     timeout-minutes: 60  # 25 for the checks, and the rest for installations and slower runners
-    env:
-      TEST_HISTORY: ${{ github.workspace }}/build/history/history.sqlite
     steps:
-      # Costly tests are chosen by what has changed since they last passed.
       - uses: actions/checkout@v6
-        with:
-          fetch-depth: 0
-      - uses: actions/cache@v5
-        with:
-          path: build/history
-          key: history-${{ github.run_id }}
-          restore-keys: history-
       - uses: ./.github/actions/prepare
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run
 

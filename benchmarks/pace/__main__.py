@@ -53,7 +53,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--slowdown", type=float, default=1.0, help="of accelerators and links in those runs")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a key of Coterie's job")
     add("--store", type=Path, default=ROOT / "build/pace", help="the folder of generated data")
-    add("--libraries-python", type=Path, default=ROOT / ".venv-libraries/bin/python")
+    add("--libraries-python", type=Path, default=ROOT / ".nox/libraries/bin/python")
     add("--timeout-s", type=float, default=3600.0, help="of each run")
     add("--keep", type=Path, help="copy each run's logs to this folder")
     add("--every-epoch", action="store_true", help="print the shares of every epoch")

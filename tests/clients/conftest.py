@@ -1,4 +1,4 @@
-"""The server that the real clients talk to. `make test-clients` installs them.
+"""The server that the real clients talk to. `nox -s clients` installs them.
 
 It serves a tiny model with fixed responses. To try a real model, put the arguments of
 `coterie serve` into the variable `CLIENTS_SERVE`.

@@ -4,7 +4,7 @@ import pytest
 
 from tests.clients.errands import MODEL, QUESTION, WEATHER, Place, weather_tool
 
-agents = pytest.importorskip("agents", reason="make test-clients installs it")
+agents = pytest.importorskip("agents", reason="nox -s clients installs it")
 agents.set_tracing_disabled(True)
 
 

@@ -2,7 +2,7 @@ import pytest
 
 from tests.clients.errands import MODEL, QUESTION, WEATHER, Place, user, weather_tool
 
-anthropic = pytest.importorskip("anthropic", reason="make test-clients installs it")
+anthropic = pytest.importorskip("anthropic", reason="nox -s clients installs it")
 
 REQUEST = {"model": MODEL, "max_tokens": 1024, "messages": user(QUESTION)}
 

@@ -1,4 +1,4 @@
-"""Codex, opencode and LiteLLM talk to a scripted model. `make test-applications` installs them.
+"""Codex, opencode and LiteLLM talk to a scripted model. `nox -s applications` installs them.
 
 The model's template is as strict as Mistral's, so their conversations must be fitted to it.
 """
@@ -24,7 +24,7 @@ FOLDER = Path(os.environ.get("APPLICATIONS", "")).absolute()
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.processes,
-    pytest.mark.skipif("APPLICATIONS" not in os.environ, reason="make test-applications runs them"),
+    pytest.mark.skipif("APPLICATIONS" not in os.environ, reason="nox -s applications runs them"),
 ]
 
 TASK, NOTE, ANSWER = "Read note.txt.", "The word is plum.", "It says plum."

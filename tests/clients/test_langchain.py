@@ -2,7 +2,7 @@ import pytest
 
 from tests.clients.errands import MODEL, QUESTION, WEATHER, Place, user, weather_tool
 
-langchain_openai = pytest.importorskip("langchain_openai", reason="make test-clients installs it")
+langchain_openai = pytest.importorskip("langchain_openai", reason="nox -s clients installs it")
 agents = pytest.importorskip("langchain.agents")
 
 

@@ -7,7 +7,7 @@ import torch
 
 from tests.clients.errands import MODEL, QUESTION
 
-lm_eval = pytest.importorskip("lm_eval", reason="make test-clients installs it")
+lm_eval = pytest.importorskip("lm_eval", reason="nox -s clients installs it")
 tasks = pytest.importorskip("lm_eval.tasks")
 transformers = pytest.importorskip("transformers")
 

@@ -2,7 +2,7 @@ import pytest
 
 from tests.clients.errands import MODEL, QUESTION, WEATHER, Place, user
 
-openai = pytest.importorskip("openai", reason="make test-clients installs it")
+openai = pytest.importorskip("openai", reason="nox -s clients installs it")
 
 TOOLS = [openai.pydantic_function_tool(Place, name="get_weather", description="Get the weather.")]
 RESULT = "It is sunny in Paris."

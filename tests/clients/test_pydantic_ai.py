@@ -2,7 +2,7 @@ import pytest
 
 from tests.clients.errands import MODEL, QUESTION, WEATHER, Place, weather_tool
 
-pydantic_ai = pytest.importorskip("pydantic_ai", reason="make test-clients installs it")
+pydantic_ai = pytest.importorskip("pydantic_ai", reason="nox -s clients installs it")
 
 
 def agent(**settings):

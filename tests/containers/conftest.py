@@ -1,4 +1,4 @@
-"""Real containers: `make test-containers` builds the image, and names it here."""
+"""Real containers: `nox -s containers` builds the image, and names it here."""
 
 import os
 

@@ -14,7 +14,7 @@ SKIP_REASON = pytest.StashKey[str]()
 def pytest_configure(config):
     paths = [(config.invocation_params.dir / a.split("::")[0]).resolve() for a in config.args]
     if not all(path.is_relative_to(FOLDER) for path in paths):
-        config.stash[SKIP_REASON] = "The emulated GPU needs its own process. Run `make test-gpu`."
+        config.stash[SKIP_REASON] = "The emulated GPU needs its own process. Run `nox -s gpu`."
     elif reason := emulated_cuda.missing_requirement():
         config.stash[SKIP_REASON] = reason
     else:

@@ -1,4 +1,4 @@
-"""Triton's client and TensorFlow Serving's API call real servers. `make test-grpc` installs them.
+"""Triton's client and TensorFlow Serving's API call real servers. `nox -s grpc` installs them.
 
 Servers in a thread also show that Coterie's messages do not clash with those of these libraries.
 """

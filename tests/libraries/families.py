@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import torch
 
-transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
+transformers = pytest.importorskip("transformers", reason="nox -s libraries installs it")
 
 PAD, TURN, END = 0, 1, 2
 NUM_TEXT_TOKENS = 259  # three special tokens, and one for each byte

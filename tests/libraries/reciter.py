@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 import torch
 
-transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
+transformers = pytest.importorskip("transformers", reason="nox -s libraries installs it")
 tokenizers = pytest.importorskip("tokenizers")
 
 # The model sees little more than the previous token, so a turn's marker says what is due.

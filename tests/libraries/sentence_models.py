@@ -4,7 +4,7 @@ import pytest
 
 from tests.libraries.tiny_models import save_with_words
 
-library = pytest.importorskip("sentence_transformers", reason="make test-libraries installs it")
+library = pytest.importorskip("sentence_transformers", reason="nox -s libraries installs it")
 modules = pytest.importorskip("sentence_transformers.sentence_transformer.modules")
 
 

@@ -10,9 +10,9 @@ from coterie.tasks.inputs.processes.packing import is_same
 from coterie.tasks.inputs.processes.process_workers import Declined
 from coterie.tasks.inputs.workers import read_samples, workers_for
 
-datasets = pytest.importorskip("datasets", reason="make test-libraries installs it")
-pandas = pytest.importorskip("pandas", reason="make test-libraries installs it")
-transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
+datasets = pytest.importorskip("datasets", reason="nox -s libraries installs it")
+pandas = pytest.importorskip("pandas", reason="nox -s libraries installs it")
+transformers = pytest.importorskip("transformers", reason="nox -s libraries installs it")
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux forks workers.")
 
 BATCHES = [[n, n + 1] for n in range(0, 12, 2)]

@@ -15,7 +15,7 @@ import coterie
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.tasks.datasets.passes import Streamed, as_map_style
 
-datasets = pytest.importorskip("datasets", reason="make test-libraries installs it")
+datasets = pytest.importorskip("datasets", reason="nox -s libraries installs it")
 
 NUM = 64
 INPUTS = torch.randn(NUM, 4, generator=torch.Generator().manual_seed(0))

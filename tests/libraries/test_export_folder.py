@@ -21,7 +21,7 @@ from coterie.serving.loading.source import Source
 from tests.libraries.tiny_models import ADAMW, bert, gpt2, pad, texts, transformers
 from tests.support.llm.encoders import save
 
-peft = pytest.importorskip("peft", reason="make test-libraries installs it")
+peft = pytest.importorskip("peft", reason="nox -s libraries installs it")
 TOKENS = torch.tensor([[5, 6, 7]])
 
 

@@ -14,7 +14,7 @@ from coterie.runs.log.event_log import read
 from tests.support.examples import EXAMPLES, PATIENCE_S, output
 from tests.support.llm.encoders import WORDS, save, transformers
 
-peft = pytest.importorskip("peft", reason="make test-libraries installs it")
+peft = pytest.importorskip("peft", reason="nox -s libraries installs it")
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 

@@ -19,7 +19,7 @@ os.environ["KERAS_BACKEND"] = "torch"  # before keras is imported
 
 
 def library(name):
-    return pytest.importorskip(name, reason="make test-libraries installs it")
+    return pytest.importorskip(name, reason="nox -s libraries installs it")
 
 
 @pytest.mark.parametrize(("uses", "name"), cases(LIBRARIES))

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.ordered_scripts import Orders, Relaunched, run
 
-pytest.importorskip("accelerate", reason="make test-libraries installs it")
+pytest.importorskip("accelerate", reason="nox -s libraries installs it")
 HEAD = """
 import os, accelerate, torch
 from accelerate.utils import gather_object

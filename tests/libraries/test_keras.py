@@ -22,7 +22,7 @@ from coterie.training.sample_order import SampleOrder
 from tests.agents.conftest import Env
 
 os.environ["KERAS_BACKEND"] = "torch"  # before keras is imported
-keras = pytest.importorskip("keras", reason="needs keras: make test-libraries installs it")
+keras = pytest.importorskip("keras", reason="needs keras: nox -s libraries installs it")
 
 NUM, BATCH, RATE = 60, 16, 0.1
 INPUTS = torch.randn(NUM, 4, generator=torch.Generator().manual_seed(0))

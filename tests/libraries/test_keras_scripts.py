@@ -30,7 +30,7 @@ from tests.support.refusals import refusal
 from tests.support.unchanged_runs import UnchangedRuns
 
 os.environ["KERAS_BACKEND"] = "torch"  # before keras is imported
-keras = pytest.importorskip("keras", reason="make test-libraries installs it")
+keras = pytest.importorskip("keras", reason="nox -s libraries installs it")
 layers = keras.layers
 processes = pytest.mark.processes
 

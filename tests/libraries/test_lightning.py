@@ -19,7 +19,7 @@ from coterie.leases import Lease
 from coterie.tasks.lightning import configured, scheduled
 from coterie.training.sample_order import sample_order_of
 
-lightning = pytest.importorskip("lightning", reason="make test-libraries installs it")
+lightning = pytest.importorskip("lightning", reason="nox -s libraries installs it")
 torchmetrics = pytest.importorskip("torchmetrics")
 
 NUM_TRAIN, BATCH, NUM_EPOCHS = 40, 16, 4

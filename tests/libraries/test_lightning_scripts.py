@@ -20,7 +20,7 @@ from tests.support.ordered_scripts import (
 from tests.support.refusals import refusal
 from tests.support.unchanged_runs import UnchangedRuns
 
-lightning = pytest.importorskip("lightning", reason="make test-libraries installs it")
+lightning = pytest.importorskip("lightning", reason="nox -s libraries installs it")
 pytestmark = pytest.mark.processes
 
 

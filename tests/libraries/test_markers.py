@@ -11,7 +11,7 @@ from coterie.config.chat_options import ChatOptions
 from coterie.llm.chat.chat_prompt import render_prompt
 from coterie.llm.training_data.chat_examples import IGNORED, load_examples
 
-transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
+transformers = pytest.importorskip("transformers", reason="nox -s libraries installs it")
 tokenizers = pytest.importorskip("tokenizers")
 
 TEMPLATE = (

@@ -15,7 +15,7 @@ PAIRS = TensorDataset(INPUTS, INPUTS.argmax(dim=1))
 
 
 def needs(name: str) -> Any:
-    return pytest.importorskip(name, reason=f"needs {name}: make test-libraries installs it")
+    return pytest.importorskip(name, reason=f"needs {name}: nox -s libraries installs it")
 
 
 def quietly(event: dict[str, Any]) -> None: ...

@@ -27,7 +27,7 @@ from tests.support.asgi import answer_of, ask
 from tests.support.failing_replicas import failing_replicas
 from tests.support.http_server import serving
 
-transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
+transformers = pytest.importorskip("transformers", reason="nox -s libraries installs it")
 tokenizers = pytest.importorskip("tokenizers")
 openai = pytest.importorskip("openai")
 

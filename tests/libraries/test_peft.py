@@ -27,7 +27,7 @@ from tests.libraries.tiny_models import (
     texts,
 )
 
-peft = pytest.importorskip("peft", reason="make test-libraries installs it")
+peft = pytest.importorskip("peft", reason="nox -s libraries installs it")
 
 INPUTS = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 PAIRS = TensorDataset(INPUTS, INPUTS.argmax(dim=1))

@@ -8,7 +8,7 @@ from coterie.scripts.adapters.patching import AdaptedScript, current_script
 from tests.support.refusals import refusal
 from tests.support.script_threads import STOP, group, run_agents, steps
 
-pytest.importorskip("accelerate", reason="make test-libraries installs it")
+pytest.importorskip("accelerate", reason="nox -s libraries installs it")
 HEAD = """
 import accelerate, torch, transformers
 model, accelerator = torch.nn.Linear(1, 1), accelerate.Accelerator(cpu=True)

@@ -9,7 +9,7 @@ from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import DataWarning, SendState, StateChunk
 from tests.support.ordered_scripts import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
 
-pytest.importorskip("accelerate", reason="make test-libraries installs it")
+pytest.importorskip("accelerate", reason="nox -s libraries installs it")
 
 SCRIPT = """import json, pathlib, torch
 from accelerate import Accelerator

@@ -49,7 +49,7 @@ expected = {"val_loss": [first, second, first], "test_loss": [model.evaluate(x, 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("library", ["transformers", "lightning", "keras"])
 def test_evaluations_during_and_after_training_are_reported(library, tmp_path, monkeypatch):
-    pytest.importorskip(library, reason="make test-libraries installs it")
+    pytest.importorskip(library, reason="nox -s libraries installs it")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(GroupAgent, "agree_on", lambda self, key, value: value)
     body = {"transformers": TRAINER, "lightning": LIGHTNING, "keras": KERAS}[library]
@@ -65,7 +65,7 @@ def test_evaluations_during_and_after_training_are_reported(library, tmp_path, m
 @pytest.mark.processes
 @pytest.mark.parametrize("flag", ["--script-mode=real-ranks", "--exact"])
 def test_two_agents_log_each_evaluation_once(desk, flag):
-    pytest.importorskip("accelerate", reason="make test-libraries installs it")
+    pytest.importorskip("accelerate", reason="nox -s libraries installs it")
     runs = Runs(desk)
     options = {"eval_strategy": "epoch"}
     finished = runs.together("with_trainer.py", options, flag, "--set=best=eval_loss", num_agents=2)

@@ -105,7 +105,7 @@ def test_lightning(tmp_path):
 
 def test_keras(tmp_path):
     if not importlib.util.find_spec("keras"):  # Importing it here would choose a backend.
-        pytest.skip("make test-libraries installs Keras.")
+        pytest.skip("nox -s libraries installs Keras.")
     shared, alone = folders = train(tmp_path, KERAS)
     assert cells(shared / "log.csv") == pytest.approx(cells(alone / "log.csv"), rel=1e-4)
     torch.testing.assert_close(*(np.load(each / "final.npy") for each in folders))

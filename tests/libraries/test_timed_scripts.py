@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 
 from tests.libraries.forked_runs import Runs
 
-pytest.importorskip("accelerate", reason="make test-libraries installs it")
+pytest.importorskip("accelerate", reason="nox -s libraries installs it")
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SCRIPT = "counting.py"
 NUM_TRAIN = 323

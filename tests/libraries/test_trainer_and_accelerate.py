@@ -10,7 +10,7 @@ import pytest
 from tests.libraries.forked_runs import Runs
 from tests.support.refusals import refusal
 
-pytest.importorskip("accelerate", reason="make test-libraries installs it")
+pytest.importorskip("accelerate", reason="nox -s libraries installs it")
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 TRAINER, ACCELERATE = "with_trainer.py", "with_accelerate.py"
 EVALUATED = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "save_total_limit": 2}

@@ -10,7 +10,7 @@ from tests.libraries.tiny_models import llama, save_with_words
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.skipif(not find_spec("trl"), reason="make test-libraries installs it"),
+    pytest.mark.skipif(not find_spec("trl"), reason="nox -s libraries installs it"),
 ]
 SFT, DPO, GRPO = "with_sft.py", "with_dpo.py", "with_grpo.py"
 EVALUATED = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4}

@@ -16,8 +16,8 @@ from coterie.training.learner import LearnerSetup
 from coterie.training.sample_order import SampleOrder
 from tests.agents.conftest import Env
 
-transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
-datasets = pytest.importorskip("datasets", reason="make test-libraries installs it")
+transformers = pytest.importorskip("transformers", reason="nox -s libraries installs it")
+datasets = pytest.importorskip("datasets", reason="nox -s libraries installs it")
 
 NUM_TOKENS, NUM_TEXTS, BATCH = 32, 24, 8
 SIZES = {

@@ -5,7 +5,7 @@ import pytest
 from coterie.scripts.adapters.install import watch_imports
 from tests.support.shared_losses import STEP_SIZE
 
-accelerate = pytest.importorskip("accelerate", reason="make test-libraries installs it")
+accelerate = pytest.importorskip("accelerate", reason="nox -s libraries installs it")
 lightning, transformers = pytest.importorskip("lightning"), pytest.importorskip("transformers")
 RATE = 0.02
 

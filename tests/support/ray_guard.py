@@ -17,7 +17,7 @@ def why_no_ray() -> str:
     if {name for name, each in psutil.net_if_stats().items() if each.isup} != {"lo"}:
         return (
             "Ray contacts outside hosts, so loopback must be the only active interface. "
-            "Run `make test-ray`, or start pytest with tests/support/without_network.sh."
+            "Run `nox -s ray`, or start pytest with tests/support/without_network.sh."
         )
     return ""
 

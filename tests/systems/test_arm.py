@@ -1,4 +1,4 @@
-"""The commands of the README work with the wheels for 64-bit ARM. Run `make test-arm`."""
+"""The commands of the README work with the wheels for 64-bit ARM. Run `nox -s arm`."""
 
 from __future__ import annotations
 

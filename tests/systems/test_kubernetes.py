@@ -1,4 +1,4 @@
-"""The generated manifests work on a real cluster with two nodes. Run `make test-kubernetes`."""
+"""The generated manifests work on a real cluster with two nodes. Run `nox -s kubernetes`."""
 
 import json
 import os

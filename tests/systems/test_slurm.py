@@ -1,4 +1,4 @@
-"""Generated batch scripts give the local result under real Slurm daemons. Run `make test-slurm`."""
+"""Generated batch scripts give the local result under real Slurm daemons. Run `nox -s slurm`."""
 
 import os
 from concurrent.futures import ThreadPoolExecutor, wait

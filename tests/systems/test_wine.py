@@ -1,4 +1,4 @@
-"""The commands of the README work with Windows' own Python and wheels. Run `make test-wine`."""
+"""The commands of the README work with Windows' own Python and wheels. Run `nox -s wine`."""
 
 from __future__ import annotations
 

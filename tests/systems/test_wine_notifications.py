@@ -1,4 +1,4 @@
-"""A job's text stays text in the command of `--notify` under cmd.exe. Run `make test-wine`."""
+"""A job's text stays text in the command of `--notify` under cmd.exe. Run `nox -s wine`."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""A pool works between Windows and Linux, whichever of them runs it. Run `make test-wine`."""
+"""A pool works between Windows and Linux, whichever of them runs it. Run `nox -s wine`."""
 
 from __future__ import annotations
 

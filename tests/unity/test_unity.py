@@ -1,4 +1,4 @@
-"""The manual's function trains through real ML-Agents. `make test-unity` installs the library."""
+"""The manual's function trains through real ML-Agents. `nox -s unity` installs the library."""
 
 import re
 import shutil
@@ -13,17 +13,16 @@ from coterie.tasks.environments.unity import prepare_mlagents
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.skipif(not find_spec("mlagents_envs"), reason="make test-unity runs them"),
+    pytest.mark.skipif(not find_spec("mlagents_envs"), reason="nox -s unity runs them"),
 ]
 ROOT = Path(__file__).parents[2]
 SECTION = (ROOT / "docs/guides/environments.md").read_text("utf-8").partition("## Unity")[2]
 PARALLEL = {"unity_gym_env": "unity_parallel_env", "UnityToGymWrapper": "UnityParallelEnv"}
 
 
-def test_the_manual_installs_what_this_part_installs():
-    commands = re.findall(r"^pip (install .*)", SECTION, re.MULTILINE)
-    installed = (ROOT / "Makefile").read_text().replace(" --quiet", "")
-    installed = installed.replace(" -c constraints.txt", "")
+def test_the_manual_installs_what_this_suite_installs():
+    commands = re.findall(r"^pip install (.*)", SECTION, re.MULTILINE)
+    installed = (ROOT / "noxfile.py").read_text("utf-8").replace('", "', " ")
     assert commands
     assert all(command in installed for command in commands)
 

@@ -8,7 +8,7 @@ import pytest
 
 from coterie.llm.training_data.chat_examples import IGNORED
 
-transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
+transformers = pytest.importorskip("transformers", reason="nox -s libraries installs it")
 tokenizers = pytest.importorskip("tokenizers")
 
 TURN = "<start>{{ m.role }}\n{{ m.content }}<end>{{ '\\n' }}"

@@ -5,7 +5,7 @@ import torch
 
 from coterie.llm.generation.request import Sampling
 
-transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
+transformers = pytest.importorskip("transformers", reason="nox -s libraries installs it")
 tokenizers = pytest.importorskip("tokenizers")
 peft = pytest.importorskip("peft")
 

@@ -12,7 +12,7 @@ import torch
 from coterie.config.language_model import LanguageModelSpec
 from tests.libraries.tiny_models import NUM_TOKENS, SIZES, transformers
 
-peft = pytest.importorskip("peft", reason="make test-libraries installs it")
+peft = pytest.importorskip("peft", reason="nox -s libraries installs it")
 tokenizers = pytest.importorskip("tokenizers")
 
 WORDS = ["<end>", "?", "User:", "Assistant:", *(f"w{n}" for n in range(NUM_TOKENS - 4))]

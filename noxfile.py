@@ -1,0 +1,240 @@
+"""The test suites, each in the environment that it needs. CONTRIBUTING.md shows the commands.
+
+Run nox from `.venv`, which `make setup` creates. Arguments after `--` go to pytest.
+"""
+
+import os
+import runpy
+import site
+import sys
+from pathlib import Path
+
+import nox
+
+pytest_arguments = runpy.run_path("tests/support/suites.py")["pytest_arguments"]
+
+nox.options.sessions = ["unit", "core", "libraries", "gpu"]
+nox.options.default_venv_backend = "venv"
+nox.options.reuse_venv = "yes"
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # Each process would compile torch again.
+
+PINS = ("-c", "constraints.txt", "-c", "constraints-libraries.txt")
+# A later `-m` replaces this one, as in `nox -- -m slow`.
+NOT_SLOW = ("-m", "not slow")
+PARALLEL = ("-n", "auto", "--dist", "worksteal")
+# The tests of a file may share a run, or the state of the emulated GPU.
+PARALLEL_BY_FILE = ("-n", "auto", "--dist", "loadfile")
+WITHOUT_NETWORK = ("sh", "tests/support/without_network.sh")
+
+
+def run_tests(session: nox.Session, *options: str, wrapper: tuple[str, ...] = ()) -> None:
+    """Run pytest on the session's suite. `wrapper` is a command that starts it."""
+    python = f"{session.bin}/python" if session.venv_backend != "none" else sys.executable
+    report = ("-q", "-rfEs", "--durations=15", "--durations-min=1")
+    arguments = (*pytest_arguments(session.name), *report, *options, *session.posargs)
+    session.run(*wrapper, python, "-m", "pytest", *arguments, external=True)
+
+
+def extend_base(session: nox.Session) -> None:
+    """Let the session see the packages of `.venv`, which saves installing torch again."""
+    [packages] = Path(session.virtualenv.location).glob("lib/python*/site-packages")
+    line = f"import site; site.addsitedir({site.getsitepackages()[0]!r})\n"
+    (packages / "base.pth").write_text(line, "utf-8")
+    session.install("-c", "constraints.txt", "setuptools")
+
+
+def install_extras(session: nox.Session, extras: str, *packages: str) -> None:
+    extend_base(session)
+    session.install("--no-build-isolation", *PINS, "-e", f".[{extras}]", *packages)
+
+
+def install_libraries(session: nox.Session) -> None:
+    install_extras(session, "libraries")
+    session.env.update(KERAS_BACKEND="torch", HF_HUB_OFFLINE="1")
+
+
+# -- The tests of every change, and their slow cases -----------------------------------------------
+
+
+@nox.session(python=False)
+def unit(session: nox.Session) -> None:
+    """Decisions and small units, as in `make test`."""
+    # A test that is silent for two minutes hangs. It then prints its stacks and fails.
+    end_hangs = ("-o", "faulthandler_timeout=120", "-o", "faulthandler_exit_on_timeout=true")
+    run_tests(session, *NOT_SLOW, *PARALLEL, *end_hangs)
+
+
+@nox.session(python=False)
+def core(session: nox.Session) -> None:
+    """Simulated runs, real processes, links and failures, without the optional libraries."""
+    run_tests(session, *NOT_SLOW, *PARALLEL_BY_FILE)
+
+
+@nox.session
+def libraries(session: nox.Session) -> None:
+    """Transformers, PEFT, TRL, sentence-transformers, Keras and Lightning."""
+    install_libraries(session)
+    run_tests(session, *NOT_SLOW, *PARALLEL)
+
+
+@nox.session
+def gpu(session: nox.Session) -> None:
+    """Jobs, scripts, fine-tuning and serving on an emulated GPU."""
+    install_libraries(session)
+    run_tests(session, *NOT_SLOW, *PARALLEL_BY_FILE)
+
+
+# -- System suites ---------------------------------------------------------------------------------
+
+
+@nox.session(tags=["system"])
+def ray(session: nox.Session) -> None:
+    """Ray and Spark, in a network namespace without a route out."""
+    # Spark takes half a gigabyte, and has no smoke test.
+    spark = () if "smoke" in session.posargs else ("pyspark",)
+    install_extras(session, "ray,llm", "accelerate", *spark)
+    session.env["WARM_START"] = "off"
+    run_tests(session, wrapper=WITHOUT_NETWORK)
+
+
+@nox.session(tags=["system"])
+def trackers(session: nox.Session) -> None:
+    """MLflow, TensorBoard, Trackio and Weights & Biases."""
+    install_extras(session, "track", "ipykernel", "nbclient")
+    session.env["HF_HUB_OFFLINE"] = "1"
+    run_tests(session)
+
+
+@nox.session(tags=["system"])
+def clients(session: nox.Session) -> None:
+    """Client libraries. CLIENTS_SERVE="MODEL [OPTIONS]" replaces the tiny model with a real one."""
+    extend_base(session)
+    pins = Path(session.create_tmp(), "constraints.txt")
+    lines = Path("constraints.txt").read_text("utf-8").splitlines(keepends=True)
+    kept = [line for line in lines if not line.startswith("chardet==")]
+    pins.write_text("".join([*kept, "chardet==6.0.0.post1\n"]), "utf-8")  # for lm-eval
+    session.install(
+        *("-c", str(pins), "-c", "constraints-libraries.txt", "-c", "constraints-clients.txt"),
+        *("-e", ".[llm]", "anthropic", "langchain", "langchain-openai", "lm-eval[api]"),
+        *("openai-agents", "pydantic-ai-slim[openai]"),
+    )
+    run_tests(session)
+
+
+@nox.session(tags=["system"])
+def applications(session: nox.Session) -> None:
+    """Codex, opencode and LiteLLM, in a network namespace without a route out."""
+    install_libraries(session)
+    # LiteLLM's pins conflict with ours, so the applications have an environment of their own.
+    folder = Path(session.virtualenv.location, "applications").resolve()
+    session.run_install("python", "-m", "venv", folder)
+    pip = (folder / "bin/python", "-m", "pip", "install", "--quiet")
+    session.run_install(*pip, "-r", "tests/clients/litellm.txt", external=True)
+    npm = ("npm", "install", "--prefix", folder, "--no-audit", "--no-fund", "--ignore-scripts")
+    session.run_install(*npm, "@openai/codex@0.177.3", "opencode-ai@1.19.5", external=True)
+    session.run_install("node", folder / "node_modules/opencode-ai/postinstall.mjs", external=True)
+    session.env.update(APPLICATIONS=str(folder), WARM_START="off")
+    run_tests(session, wrapper=WITHOUT_NETWORK)
+
+
+@nox.session(tags=["system"])
+def grpc(session: nox.Session) -> None:
+    """The gRPC clients of Triton and TensorFlow Serving, which pin other versions of protobuf."""
+    extend_base(session)
+    session.install("--no-compile", "tensorflow-cpu==2.21.0", "tritonclient[grpc]==2.75.0")
+    # Its dependencies would install a second TensorFlow.
+    session.install("--no-deps", "tensorflow-serving-api==2.21.0")
+    session.env["WARM_START"] = "off"
+    run_tests(session)
+
+
+@nox.session(tags=["system"])
+def flower(session: nox.Session) -> None:
+    """Flower's own servers."""
+    extend_base(session)
+    # Flower pins other versions of uvicorn and other libraries, so only the pin of torch applies.
+    pins = Path("constraints.txt").read_text("utf-8").splitlines()
+    [torch] = [pin for pin in pins if pin.startswith("torch==")]
+    session.install(torch, "flwr==1.42.0", "-e", ".[flower]")
+    run_tests(session)
+
+
+@nox.session(tags=["system"])
+def unity(session: nox.Session) -> None:
+    """ML-Agents, in a network namespace that keeps it from downloading its registry."""
+    extend_base(session)
+    session.install("-c", "constraints.txt", "grpcio", "gym", "pettingzoo", "pillow", "protobuf")
+    session.install("--no-deps", "--ignore-requires-python", "mlagents-envs==1.1.0")
+    session.env["WARM_START"] = "off"
+    run_tests(session, wrapper=WITHOUT_NETWORK)
+
+
+@nox.session(tags=["system"])
+def simulators(session: nox.Session) -> None:
+    """Real environments for reinforcement learning. Its benchmarks use this environment too."""
+    extend_base(session)
+    session.install("-c", "constraints.txt", "-r", "tests/simulators/requirements.txt")
+    session.env["WARM_START"] = "off"
+    run_tests(session)
+
+
+@nox.session(tags=["system"])
+def containers(session: nox.Session) -> None:
+    """The image, compose.yaml and generated pods, run with podman."""
+    install_extras(session, "libraries", "podman-compose==1.6.0")
+    session.env["CONTAINERS_CONF"] = os.path.abspath("tests/containers/containers.conf")
+    session.env["COTERIE_IMAGE"] = "localhost/coterie-test"
+    session.run("sh", "tests/containers/build_image.sh", external=True)
+    run_tests(session)
+
+
+@nox.session(tags=["system"])
+def kubernetes(session: nox.Session) -> None:
+    """Two real kubelets, in namespaces without a route out."""
+    install_extras(session, "libraries")
+    session.env["WARM_START"] = "off"
+    run_tests(session, wrapper=("tests/systems/kubernetes.sh", "test"))
+
+
+@nox.session(tags=["system"])
+def slurm(session: nox.Session) -> None:
+    """Debian's Slurm with two nodes, in namespaces without a route out."""
+    install_libraries(session)
+    session.env["WARM_START"] = "off"
+    run_tests(session, wrapper=("tests/systems/slurm.sh",))
+
+
+@nox.session(tags=["system"])
+def wine(session: nox.Session) -> None:
+    """Windows' own Python and wheels, under Wine."""
+    install_libraries(session)
+    run_tests(session, wrapper=("tests/systems/wine.sh",))
+
+
+@nox.session(tags=["system"])
+def arm(session: nox.Session) -> None:
+    """Python and the wheels for 64-bit ARM, under qemu-user."""
+    install_libraries(session)
+    run_tests(session, wrapper=("tests/systems/arm.sh",))
+
+
+@nox.session(python=False, tags=["system"])
+def oldest(session: nox.Session) -> None:
+    """The oldest Python, and each library at its lower bound."""
+    session.run(sys.executable, ".ci/versions", "oldest", *session.posargs)
+
+
+@nox.session(python=False, tags=["system"])
+def newest(session: nox.Session) -> None:
+    """The newest Python and libraries."""
+    session.run(sys.executable, ".ci/versions", "newest", *session.posargs)
+
+
+# -- Benchmarks ------------------------------------------------------------------------------------
+
+
+@nox.session
+def torchft(session: nox.Session) -> None:
+    """Only installs the peer of `make bench-headline`."""
+    extend_base(session)
+    session.install("-r", "benchmarks/requirements-torchft.txt")
