@@ -32,7 +32,7 @@ BATCH = 20
 NUM_PROCESSES = (1, 2)
 SPEEDS = {"local": 3, "speeds": [4, 2, 1]}
 UNEQUAL_MINUTES = 0.5
-SHARING = {"currency": "parameters", "every": 10, "gate": "open", "share": "all"}
+SHARING = {"method": "parameters", "every": 10, "acceptance": "open", "share": "all"}
 TIMEOUT_S = 900.0
 
 

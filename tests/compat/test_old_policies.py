@@ -62,7 +62,7 @@ def test_resuming_learns_what_it_learned(name, coterie):
 def test_resuming_from_python_learns_the_same():
     from old_worlds import Grid
 
-    settings = {"passes": 2, "minibatches": 1, "steps_per_epoch": 16, "test_episodes": 2}
+    settings = {"n_epochs": 2, "minibatches": 1, "steps_per_epoch": 16, "test_episodes": 2}
     task = package.PPO(Grid, width=2, num_environments=1, normalise=False, **settings)
     sgd = partial(torch.optim.SGD, lr=0.01)
     package.train(task, sgd, 16, {"steps": 4}, resume="runs/grid", show=lambda event: None)

@@ -35,7 +35,7 @@ def test_a_job_of_separate_tasks_survives_dumping() -> None:
     [
         ({"every": 5, "codec": "fp16"}, "auto"),
         ({"method": "auto", "groups": [["greek", "latin"]]}, "auto"),
-        ({"gate": "open"}, "parameters"),
+        ({"acceptance": "open"}, "parameters"),
         ({"groups": "all"}, "parameters"),
         ({"share": "all"}, "parameters"),
     ],

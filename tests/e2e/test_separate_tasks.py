@@ -24,7 +24,7 @@ TASK = {
 
 def apart(tasks: dict[str, Any], **changes: Any) -> dict[str, Any]:
     spec = {name: {**TASK, **own} for name, own in tasks.items()}
-    sharing = {"every": 5, "gate": "open"}
+    sharing = {"every": 5, "acceptance": "open"}
     task = {"kind": "separate", "tasks": spec}
     return {"task": task, "knowledge": sharing, "strategy": "auto", "batch": 16, **changes}
 

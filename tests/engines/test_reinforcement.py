@@ -41,7 +41,7 @@ def run(task: Any, faults: tuple[Fault, ...] = (), **keys: Any) -> SimulationRes
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [coterie.PPO, coterie.DQN])
 def test_steps_count_once_although_an_agent_is_killed(kind: Any) -> None:
-    given = {"warmup": 32, "replay_batch": 8} if kind is coterie.DQN else {"passes": 2}
+    given = {"learning_starts": 32, "replay_batch": 8} if kind is coterie.DQN else {"n_epochs": 2}
     task = kind("CartPole-v1", steps_per_epoch=EPOCH, test_episodes=2, width=8, **given)
     outcome = run(task, (Fault("b", 1.0, recover_after_s=0.02),))
     ledgers = audit([{"kind": "run", "num_train": EPOCH}, *outcome.events])
@@ -58,7 +58,7 @@ def test_gradients_alone_cannot_be_shared() -> None:
 
 
 def test_a_deterministic_run_does_not_depend_on_speeds() -> None:
-    sizes = {"num_environments": 32, "passes": 1, "minibatches": 1, "test_episodes": 1, "width": 8}
+    sizes = {"num_environments": 32, "n_epochs": 1, "minibatches": 1, "test_episodes": 1, "width": 8}
     task = coterie.PPO("CartPole-v1", steps_per_epoch=BATCH, **sizes)
     first, second = (
         run(task, faults, strategy="local-sgd(1)", deterministic=True).workers["a"].learner.vector()

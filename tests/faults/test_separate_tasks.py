@@ -24,7 +24,7 @@ def test_tasks_survive_the_loss_of_agents_server_and_coordinator(
 ) -> None:
     job = desk.job(
         task={"kind": "separate", "tasks": {"ann": TASK, "bob": TASK, "eve": TASK}},
-        knowledge={"every": 10, "gate": "open"},
+        knowledge={"every": 10, "acceptance": "open"},
         strategy="auto",
         batch=16,
         until={"steps": 900},

@@ -65,7 +65,7 @@ def job(tasks: Sequence[str] = NAMES, **changes: Any) -> Job:
 
 
 def knowledge(**changes: Any) -> dict[str, Any]:
-    return {"knowledge": {"every": 5, "gate": "open", **changes}}
+    return {"knowledge": {"every": 5, "acceptance": "open", **changes}}
 
 
 class LoggedEvents:
@@ -261,7 +261,7 @@ def test_the_acceptance_test_holds_out_samples_and_rejects_harmful_updates() -> 
         "ann": setup("ann", samples(1, 100)),
         "eve": setup("eve", samples(3, 100, flip=True)),
     }
-    sharing = knowledge(gate="held-out", share="all", after=40)
+    sharing = knowledge(acceptance="held-out", share="all", after=40)
     run = Run(job(("ann", "eve"), until={"steps": 80}, **sharing), setups)
     assert {event["reason"][:16] for event in run.log.of("lesson_refused")} >= {"held-out utility"}
     assert run.school.run.summary().fields()["lessons_refused"] > 0
@@ -278,7 +278,7 @@ def test_models_of_other_shapes_reject_parameters_and_continue() -> None:
 
 def test_models_of_other_widths_share_prototypes() -> None:
     setups = {"ann": setup("ann", samples(1)), "bob": setup("bob", samples(2), lambda: net(9))}
-    run = Run(job(("ann", "bob"), **knowledge(currency="prototypes")), setups)
+    run = Run(job(("ann", "bob"), **knowledge(method="prototypes")), setups)
     assert run.log.of("lesson_taken")
     assert set(run.school.run.summary().fields()["published_bytes"]) == {"prototypes"}
 
@@ -369,7 +369,7 @@ THREE = TensorDataset(samples(0).tensors[0], torch.arange(40) % 3)
 def test_a_task_that_cannot_use_a_transfer_method_continues_without_it(
     changes: dict[str, Any], reason: str
 ) -> None:
-    run = Run(job(**knowledge(currency=["parameters", "prototypes"])), odd(**changes))
+    run = Run(job(**knowledge(method=["parameters", "prototypes"])), odd(**changes))
     assert run.steps == dict.fromkeys(NAMES, 60)
     assert not run.log.of("warning")
     refused = run.log.of("lesson_refused")
@@ -409,9 +409,9 @@ def test_related_tasks_are_found_among_different_models() -> None:
         return {"eve": own, "ann": setup("ann", classes(2, 1)), "bob": setup("bob", classes(2, 2))}
 
     until = {"steps": 150}
-    for width, num, currency in ((9, 2, "prototypes"), (6, 3, "parameters")):
+    for width, num, method in ((9, 2, "prototypes"), (6, 3, "parameters")):
         log = {"eve": {"classes": None}} if num > 2 else {}
-        what = job(until=until, **log, **knowledge(groups="auto", after=60, currency=currency))
+        what = job(until=until, **log, **knowledge(groups="auto", after=60, method=method))
         run = Run(what, setups(width, num), agents=("one",))
         [groups] = run.log.of("groups")
         assert groups["groups"] == (("ann", "bob", "eve"),)

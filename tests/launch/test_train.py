@@ -64,7 +64,7 @@ def test_a_list_of_one_task_is_that_task(tmp_path: Path) -> None:
 
 def test_several_tasks_are_trained_separately_and_share_knowledge(tmp_path: Path) -> None:
     tasks = [Supervised(name, nn.Linear(3, 2), PAIRS, PAIRS) for name in ("greek", "latin")]
-    sharing = {"every": 2, "gate": "open", "share": "all"}
+    sharing = {"every": 2, "acceptance": "open", "share": "all"}
     result = run(tmp_path, tasks, until={"steps": 8}, knowledge=sharing, priority={"greek": 2})
     assert result.exit_code == 0
     assert {row["steps"] for row in result.summary["pupils"].values()} == {8}

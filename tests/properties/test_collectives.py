@@ -265,7 +265,7 @@ def first_round(strategy: Strategy, num: int, silent: int | None) -> Round:
 
 
 def reference(strategy: Strategy, played: Round, weights: Mapping[str, float]) -> dict[str, Tensor]:
-    """The result of `Exchange.meet` for the unpacked payloads."""
+    """The result of `Exchange.combine` for the unpacked payloads."""
     rows = {
         name: strategy.decode(payload, played.contexts[name].like_K, played.contexts[name].ctx)
         for name, payload in played.payloads.items()

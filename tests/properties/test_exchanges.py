@@ -209,7 +209,7 @@ def test_two_messages_of_one_member_are_rejected(exchange: Exchange) -> None:
         exchange.combine([*MESSAGES, MESSAGES[0]])
 
 
-@pytest.mark.parametrize("exchange", [e for e in REDUCES if e.least() > 3], ids=repr)
+@pytest.mark.parametrize("exchange", [e for e in REDUCES if e.required_members() > 3], ids=repr)
 def test_a_round_of_too_few_members_is_rejected(exchange: Exchange) -> None:
     with pytest.raises(TrainingError, match=f"At least {exchange.required_members()} rows"):
         exchange.combine(MESSAGES[: exchange.required_members() - 1])
@@ -229,7 +229,7 @@ def test_one_arbitrary_row_of_five_does_not_move_a_robust_rule_outside_the_other
         for i, m in enumerate(MESSAGES)
     ]
     other_MN = torch.stack([row_N for i, row_N in enumerate(ROWS_MN) if i != faulty])
-    found_N = Reduce(rule, weighted=False).meet(messages)[0]
+    found_N = Reduce(rule, weighted=False).combine(messages)[0]
     slack = 6 * float(other_MN.norm(dim=1).max()) if isinstance(rule, CentredClip) else 0.0
     assert (found_N <= other_MN.amax(0) + slack + 1e-6).all()
     assert (found_N >= other_MN.amin(0) - slack - 1e-6).all()
@@ -238,7 +238,7 @@ def test_one_arbitrary_row_of_five_does_not_move_a_robust_rule_outside_the_other
 @pytest.mark.parametrize("rule", [Mean(), Kin()], ids=repr)
 def test_one_arbitrary_row_of_five_can_move_other_rules_anywhere(rule: AggregationRule) -> None:
     faulty = dataclasses.replace(MESSAGES[0], payload=1e6 * ROWS_MN[1])
-    found_N = Reduce(rule, weighted=False).meet([faulty, *MESSAGES[1:]])[0]
+    found_N = Reduce(rule, weighted=False).combine([faulty, *MESSAGES[1:]])[0]
     assert found_N.abs().max() > 1e3
 
 

@@ -49,10 +49,10 @@ def exchange(sharing: KnowledgeSettings, **about: Any) -> tuple[TaskStudent, Tas
 
 @pytest.mark.parametrize("kind", [Supervised, Prototypes])
 def test_samples_of_others_are_learned_beside_own_ones(kind: type) -> None:
-    _, bob, event = exchange(KnowledgeSettings(currency="samples", gate="open"), kind=kind)
+    _, bob, event = exchange(KnowledgeSettings(method="samples", acceptance="open"), kind=kind)
     assert isinstance(event, UpdateAccepted), event
     _, alone, _ = exchange(
-        KnowledgeSettings(currency="samples", gate="open", strength=1e-9), kind=kind
+        KnowledgeSettings(method="samples", acceptance="open", strength=1e-9), kind=kind
     )
     before = bob.vector()
     bob.step()
@@ -63,7 +63,7 @@ def test_samples_of_others_are_learned_beside_own_ones(kind: type) -> None:
 
 def test_each_layer_moves_by_its_own_strength() -> None:
     ann, bob, _ = exchange(
-        KnowledgeSettings(strength={"trunk.0.weight": 1, "trunk.0.*": 0.0}, gate="open")
+        KnowledgeSettings(strength={"trunk.0.weight": 1, "trunk.0.*": 0.0}, acceptance="open")
     )
     mine, hers = (each.layout.views(each.vector()) for each in (bob, ann))
     start = student("bob", 8).layout.views(student("bob", 8).vector())

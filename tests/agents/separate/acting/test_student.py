@@ -18,7 +18,7 @@ def train(folder, tasks, until, **options):
 
 
 def test_learners_who_share_find_the_way_in_steps_that_are_too_few_alone(learner):
-    sharing, store = {"currency": "transitions", "every": 1, "gate": "open"}, MemoryUpdateStore()
+    sharing, store = {"method": "transitions", "every": 1, "acceptance": "open"}, MemoryUpdateStore()
     alone, *group = (learner(name, "CliffWalking-v1", "q-learning", sharing) for name in "abcde")
     for _ in range(14):
         alone.student.step()
@@ -32,8 +32,8 @@ def test_learners_who_share_find_the_way_in_steps_that_are_too_few_alone(learner
 @pytest.mark.slow
 def test_games_share_parameters_and_report_their_crashes(tmp_path):
     game, events = functools.partial(Signs, failure_rate=0.05), []
-    tasks = [coterie.IPPO(game, name=name, passes=1, test_episodes=2) for name in "ab"]
-    sharing = {"every": 1, "gate": "open"}
+    tasks = [coterie.IPPO(game, name=name, n_epochs=1, test_episodes=2) for name in "ab"]
+    sharing = {"every": 1, "acceptance": "open"}
     result = train(
         tmp_path,
         tasks,
@@ -49,9 +49,9 @@ def test_games_share_parameters_and_report_their_crashes(tmp_path):
 @pytest.mark.parametrize(
     ("knowledge", "message"),
     [
-        ({"currency": "tables"}, r"sarsa\. Share policies or parameters instead"),
-        ({"currency": "prototypes"}, "job: Reinforcement learning tasks cannot share prototypes"),
-        ({"currency": "policies", "codec": "int8"}, refusal("reinforcement/codec")),
+        ({"method": "tables"}, r"sarsa\. Share policies or parameters instead"),
+        ({"method": "prototypes"}, "job: Reinforcement learning tasks cannot share prototypes"),
+        ({"method": "policies", "codec": "int8"}, refusal("reinforcement/codec")),
         ({"groups": "auto"}, refusal("reinforcement/groups")),
     ],
 )

@@ -21,8 +21,8 @@ def lake(row):
 
 
 def test_a_beginner_takes_the_table_of_an_expert_who_keeps_it(learner):
-    expert = learner("ann", *CLIFF, {"currency": "tables"}, steps=15, rate=1.0)
-    beginner = learner("bob", *CLIFF, {"currency": "tables"})
+    expert = learner("ann", *CLIFF, {"method": "tables"}, steps=15, rate=1.0)
+    beginner = learner("bob", *CLIFF, {"method": "tables"})
     assert beginner.student.score()["return"] <= -200
     expert.learn(beginner.teach()[0])
     beginner.learn(expert.teach()[0])
@@ -30,21 +30,21 @@ def test_a_beginner_takes_the_table_of_an_expert_who_keeps_it(learner):
 
 
 @pytest.mark.parametrize("method", METHODS)
-@pytest.mark.parametrize("gate", ["held-out", "open"])
-def test_the_test_keeps_out_what_holds_only_in_the_mirrored_world(learner, method, gate):
-    teacher = learner("ann", *lake("GFSFH"), {"currency": method}, steps=10, exploration=1.0)
-    receiver = learner("bob", *lake("HFSFG"), {"currency": method, "gate": gate})
+@pytest.mark.parametrize("acceptance", ["held-out", "open"])
+def test_the_test_keeps_out_what_holds_only_in_the_mirrored_world(learner, method, acceptance):
+    teacher = learner("ann", *lake("GFSFH"), {"method": method}, steps=10, exploration=1.0)
+    receiver = learner("bob", *lake("HFSFG"), {"method": method, "acceptance": acceptance})
     before = receiver.student.snapshot()
     (event,) = receiver.learn(teacher.teach()[0])
-    assert receiver.student.score()["return"] == (gate == "held-out")
-    assert (receiver.student.num_test_steps > 0) == (gate == "held-out")
-    if gate == "held-out":
+    assert receiver.student.score()["return"] == (acceptance == "held-out")
+    assert (receiver.student.num_test_steps > 0) == (acceptance == "held-out")
+    if acceptance == "held-out":
         assert "would change by -1" in event.reason
         assert all(map(torch.equal, before, receiver.student.snapshot()))
 
 
 def test_under_a_limit_the_transitions_of_the_highest_error_are_sent(learner):
-    teacher = learner("ann", *CLIFF, {"currency": "transitions", "max_bytes": 1024})
+    teacher = learner("ann", *CLIFF, {"method": "transitions", "max_bytes": 1024})
     (data,), _ = teacher.teach()
     sent, own = KnowledgeUpdate.from_bytes(data).arrays, teacher.student.transitions()
     is_sent = torch.isin(own["moves"], sent["moves"])
@@ -53,7 +53,7 @@ def test_under_a_limit_the_transitions_of_the_highest_error_are_sent(learner):
 
 
 def test_the_rows_that_are_sent_are_repeated_in_place_of_the_others(learner):
-    sharing = {"currency": "transitions", "max_bytes": 1024, "gate": "open"}
+    sharing = {"method": "transitions", "max_bytes": 1024, "acceptance": "open"}
     teacher, receiver = (learner(name, "Taxi-v4", "q-learning", sharing, 5) for name in "ab")
     receiver.learn(teacher.teach()[0])
     own = select_top_priority(teacher.student.transitions(), 50)  # more than fit
@@ -62,13 +62,13 @@ def test_the_rows_that_are_sent_are_repeated_in_place_of_the_others(learner):
 
 @pytest.mark.parametrize(("steps", "num_episodes"), [("auto", 5), (1, 2), (10**6, 20)])
 def test_a_test_plays_the_episodes_that_fit_into_its_steps(learner, steps, num_episodes):
-    student = learner("ann", *CLIFF, {"currency": "tables", "test_steps": steps}).student
+    student = learner("ann", *CLIFF, {"method": "tables", "test_steps": steps}).student
     assert len(student.held_out()) == num_episodes
     assert student.num_test_steps == 200 * num_episodes
 
 
 def test_shorter_episodes_make_more_of_them_but_not_within_a_comparison(learner):
-    student = learner("ann", *lake("SFG"), {"currency": "tables"}).student
+    student = learner("ann", *lake("SFG"), {"method": "tables"}).student
     before, kept = student.held_out(), student.vector()
     student.place(kept + torch.eye(len(kept))[-1])  # another choice, at the goal
     assert len(before) == len(student.held_out()) == 5
@@ -78,7 +78,7 @@ def test_shorter_episodes_make_more_of_them_but_not_within_a_comparison(learner)
 
 @pytest.mark.parametrize(("method", "column"), [("tables", "entries"), ("transitions", "moves")])
 def test_updates_of_other_tables_change_nothing(learner, method, column):
-    sharing = {"currency": method, "gate": "open"}
+    sharing = {"method": method, "acceptance": "open"}
     receiver = learner("bob", *CLIFF, sharing)
     before = receiver.student.vector()
     (event,) = receiver.learn(learner("ann", *lake("SFG"), sharing).teach()[0])
@@ -91,7 +91,7 @@ def test_updates_of_other_tables_change_nothing(learner, method, column):
 
 
 def test_a_learner_goes_on_from_its_files(learner):
-    first, second = (learner("ann", *CLIFF, {"currency": "tables"}, n).student for n in (2, 0))
+    first, second = (learner("ann", *CLIFF, {"method": "tables"}, n).student for n in (2, 0))
     first.held_out()
     second.resume(first.files())
     assert first.step() == second.step()
