@@ -53,14 +53,5 @@ def prepare_page(app: Any, name: str, source: list[str]) -> None:
         source[0] += navigation(source[0])
 
 
-def hide_former_arguments(*event: Any) -> tuple[str | None, str | None]:
-    """Leave the aliases of former_names.py, whose default is `...`, out of signatures."""
-    *_, signature, returns = event
-    if signature:
-        signature = re.sub(r", \w+=(Ellipsis|\.\.\.)", "", signature).replace(", *)", ")")
-    return signature, returns
-
-
 def setup(app: Any) -> None:
     app.connect("source-read", prepare_page)
-    app.connect("autodoc-process-signature", hide_former_arguments)

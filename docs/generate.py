@@ -13,7 +13,7 @@ import itertools
 import json
 import re
 import typing
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,7 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 import coterie
-from coterie import cli, former_names
+from coterie import cli
 from coterie.cli.help_screen import parameter_sections, parameter_term, shown_default
 from coterie.cli.pool.submit import REFUSED_OPTIONS
 from coterie.config.cluster import Cluster
@@ -282,7 +282,7 @@ def environment() -> Iterator[str]:
         yield "\n".join(entry(name, "", text) for name, text in variables.items())
 
 
-# -- Recipes, events, metrics, restrictions and former names ---------------------------------------
+# -- Recipes, events, metrics and restrictions -----------------------------------------------------
 
 
 def recipes() -> Iterator[str]:
@@ -398,26 +398,6 @@ def support() -> Iterator[str]:
         )
 
 
-def renames(tables: Mapping[str, Mapping[str, str]]) -> str:
-    rows = ((place, *pair) for place, pairs in tables.items() for pair in pairs.items())
-    return table(("Where", "Former", "Current"), ([f"`{cell}`" for cell in row] for row in rows))
-
-
-def former() -> Iterator[str]:
-    yield "# Former names"
-    yield "The names of earlier releases keep working. See also [Upgrading](../upgrading.md)."
-    values = {"strategy": former_names.RECIPES, "transport": former_names.TRANSPORTS}
-    for heading, tables in {
-        "Job keys": former_names.JOB_KEYS,
-        "Recipes and transports": values,
-        "Attributes and methods": former_names.ATTRIBUTES,
-        "Arguments": former_names.ARGUMENTS,
-        "Classes and functions": former_names.NAMES,
-    }.items():
-        yield f"## {heading}"
-        yield renames(tables)
-
-
 PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "api.md": api,
     "commands.md": commands,
@@ -429,7 +409,6 @@ PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "events.md": event_kinds,
     "metrics.md": metrics,
     "support.md": support,
-    "former-names.md": former,
 }
 
 

@@ -29,7 +29,6 @@ from coterie.errors import (
     UserCodeError,
 )
 from coterie.former_modules import add_former_modules
-from coterie.former_names import add_former_names
 
 if TYPE_CHECKING:
     from coterie.api.finetune import finetune
@@ -128,7 +127,6 @@ __all__ = [
     "train",
 ]
 
-add_former_names(globals())
 add_former_modules()
 set_up_debug_log()
 

@@ -2,8 +2,6 @@
 
 import json
 
-from coterie.former_names import add_former_names
-
 EXIT_FAILED = 1  # exit code of a process that may be started again
 EXIT_REFUSED = 2  # exit code of one that would be refused again
 EXIT_TERMINATED = 143  # exit code of an agent that has received SIGTERM
@@ -91,6 +89,3 @@ def format_size(num_bytes: float, unit: str) -> str:
     """
     size = num_bytes / {"kB": 1e3, "MB": 1e6, "GB": 1e9}[unit]
     return f"{size:,.0f} {unit}" if size >= 100 else f"{size:.3g} {unit}"
-
-
-add_former_names(globals())

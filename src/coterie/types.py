@@ -17,7 +17,6 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from coterie.errors import JobError
-from coterie.former_names import add_former_names
 
 if TYPE_CHECKING:
     import torch
@@ -132,6 +131,3 @@ class Batch:
 
     data: Any
     size: int
-
-
-add_former_names(globals())

@@ -23,9 +23,7 @@ def test_tables_travel_between_agents(desk):
     cliff = {"kind": "reinforcement", "environment": "CliffWalking-v1", "algorithm": "q-learning"}
     task = {"kind": "separate", "tasks": {"ann": cliff, "bob": cliff}}
     fields = {"strategy": "auto", "batch": 200, "until": {"steps": 400}, "agents": 2}
-    answer = train(
-        desk, desk.job(task=task, knowledge={"method": "tables", "every": 3}, **fields)
-    )
+    answer = train(desk, desk.job(task=task, knowledge={"method": "tables", "every": 3}, **fields))
     assert len({learner["agent"] for learner in answer["pupils"].values()}) == 2
     assert answer["lessons_taken"] > 0
     assert TrainedAgent.of(desk.runs / "small", "bob").test(1, seed=0)["return"] == -13

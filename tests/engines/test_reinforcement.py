@@ -58,7 +58,13 @@ def test_gradients_alone_cannot_be_shared() -> None:
 
 
 def test_a_deterministic_run_does_not_depend_on_speeds() -> None:
-    sizes = {"num_environments": 32, "n_epochs": 1, "minibatches": 1, "test_episodes": 1, "width": 8}
+    sizes = {
+        "num_environments": 32,
+        "n_epochs": 1,
+        "minibatches": 1,
+        "test_episodes": 1,
+        "width": 8,
+    }
     task = coterie.PPO("CartPole-v1", steps_per_epoch=BATCH, **sizes)
     first, second = (
         run(task, faults, strategy="local-sgd(1)", deterministic=True).workers["a"].learner.vector()

@@ -13,7 +13,7 @@ from coterie.config.reinforcement_specs import ALGORITHMS, ReinforcementSpec
 from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec, SeparateTask
 from coterie.errors import JobError
-from coterie.former_names import JOB_KEYS, with_current_keys, with_former_attributes
+from coterie.former_names import JOB_KEYS, with_current_keys
 
 AUTO_EVERY_STEPS = 10
 # Without a `method`, these keys configure the exchange of parameters.
@@ -40,7 +40,6 @@ def _add_former_keys(schema: dict[str, Any]) -> None:
         keys[former] = {**keys[current], **about, "deprecated": True}
 
 
-@with_former_attributes
 class KnowledgeSettings(JobSection):
     """What knowledge updates contain, who exchanges them, how often, and which are accepted.
 

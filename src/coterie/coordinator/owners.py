@@ -16,7 +16,6 @@ from coterie.config.job import Job
 from coterie.config.task_specs import MultiSpec, TaskOwners, check_agents
 from coterie.coordinator.state.run_state import Run
 from coterie.errors import JobError
-from coterie.former_names import add_former_names
 from coterie.leases import EpochPart, apportion
 from coterie.planner.cost.goodput import predict, shares_for
 from coterie.planner.listing import format_names, format_shares
@@ -249,6 +248,3 @@ def _explain_owners(
     else:
         reason = "which has capacity for it"
     return f"{task} is trained by {names}, {reason}."
-
-
-add_former_names(globals())

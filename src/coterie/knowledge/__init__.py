@@ -11,8 +11,6 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING
 
-from coterie.former_names import NAMES
-
 if TYPE_CHECKING:
     from coterie.knowledge.acceptance import AcceptAll, AcceptanceResult, AcceptanceTest
     from coterie.knowledge.affinity_graph import AffinityGraph, build_affinity_graph
@@ -115,7 +113,6 @@ _MODULES = (
 
 
 def __getattr__(name: str) -> object:
-    name = NAMES[__name__].get(name, name)
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     modules = (importlib.import_module(f"{__name__}.{module}") for module in _MODULES)

@@ -13,7 +13,6 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from coterie.errors import NonFiniteError, TrainingError, quoted
-from coterie.former_names import with_former_arguments
 from coterie.knowledge.student import Student
 from coterie.knowledge.transfer_method import Change, ParameterChange
 
@@ -136,7 +135,6 @@ class AcceptanceTest:
             return AcceptanceResult(gain, error, reason)
         return AcceptanceResult(gain, error, "")
 
-    @with_former_arguments
     def keep(self, student: Student, change: Change) -> AcceptanceResult:
         """Apply a change to a student, and undo it if it is rejected.
 
@@ -180,7 +178,6 @@ class AcceptAll:
         result = AcceptanceTest().judge(before_S, after_S)
         return result if math.isinf(result.gain) else replace(result, refusal="")
 
-    @with_former_arguments
     def keep(self, student: Student, change: Change) -> AcceptanceResult:
         """Apply a change to the student. A change of the loss is applied without a trial."""
         if isinstance(change, ParameterChange):

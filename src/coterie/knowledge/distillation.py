@@ -15,7 +15,6 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
-from coterie.former_names import with_former_arguments
 from coterie.knowledge.feature_alignment import fit_linear_map
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student, StudentBatch
@@ -52,7 +51,6 @@ class SharedInputs:
         hasher.update(data.reshape(-1).view(torch.uint8).numpy().data)
         object.__setattr__(self, "digest", hasher.hexdigest()[:16])
 
-    @with_former_arguments
     def check(self, update: KnowledgeUpdate, name: str) -> Tensor:
         """Return the update's array `name`, which must have one row per shared input.
 
@@ -113,7 +111,6 @@ class LabelDistillation:
         arrays = {LOGITS: logits_UC.float()}
         return create_update(teacher, self.name, arrays, self.pool.digest, classes=teacher.classes)
 
-    @with_former_arguments
     def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject an update that refers to other inputs or lacks one of the student's classes."""
         logits_UC = self.pool.check(update, LOGITS)
@@ -128,7 +125,6 @@ class LabelDistillation:
                 f"{student.name}. Share prototypes instead."
             )
 
-    @with_former_arguments
     def integrate(
         self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> LossChange:
@@ -193,12 +189,10 @@ class FeatureDistillation:
         arrays = {FEATURES: features_UE.float()}
         return create_update(teacher, self.name, arrays, self.pool.digest)
 
-    @with_former_arguments
     def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject an update that refers to other inputs."""
         self.pool.check(update, FEATURES)
 
-    @with_former_arguments
     def integrate(
         self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> LossChange:

@@ -14,7 +14,6 @@ from typing import Any, ClassVar, Protocol
 from torch import Tensor
 
 from coterie.errors import CoterieError, KnowledgeUpdateError, quoted
-from coterie.former_names import with_former_arguments, with_former_attributes
 from coterie.knowledge.acceptance import AcceptanceResult, AcceptanceTest
 from coterie.knowledge.knowledge_update import KnowledgeUpdate, Packing, UpdateValidation
 from coterie.knowledge.student import Student
@@ -159,7 +158,6 @@ class TeacherTrust:
         """Return whether a teacher is trusted enough for its updates to be tested."""
         return self.of(teacher) >= self.least
 
-    @with_former_arguments
     def after(self, teacher: str, record: TeacherRecord) -> TeacherTrust:
         """Return the trust after one more update. An ignored update has an empty record."""
         previous = self.records.get(teacher, TeacherRecord())
@@ -173,7 +171,6 @@ class TeacherTrust:
 class AcceptancePolicy(Protocol):
     """Decides whether a change is kept: an `AcceptanceTest` or `AcceptAll`."""
 
-    @with_former_arguments
     def keep(self, student: Student, change: Change) -> AcceptanceResult:
         """Apply a change to `student`, and undo it if it is rejected."""
 
@@ -216,7 +213,6 @@ class _ActiveUpdate:
     expiry_steps: int  # the student's step at which it ends
 
 
-@with_former_attributes
 class KnowledgeExchange:
     """Publishes one student's knowledge, and applies the updates of others that improve it.
 
@@ -242,7 +238,6 @@ class KnowledgeExchange:
     'lesson_taken'
     """
 
-    @with_former_arguments
     def __init__(
         self,
         student: Student,
@@ -280,7 +275,6 @@ class KnowledgeExchange:
         self.taught_bytes += sum(map(len, updates))
         return updates, events
 
-    @with_former_arguments
     def learn(self, updates: Iterable[bytes]) -> list[KnowledgeEvent]:
         """Test incoming updates, and apply those that help.
 

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
-from coterie.former_names import with_former_arguments
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student, StudentBatch
 from coterie.knowledge.transfer_method import (
@@ -67,7 +66,6 @@ class SampleSharing:
         arrays = {INPUTS: inputs_B[chosen_K], TARGETS: targets_B[chosen_K].long()}
         return create_update(teacher, self.name, arrays, classes=teacher.classes)
 
-    @with_former_arguments
     def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject samples that have another shape or none of the student's classes."""
         inputs = update.arrays.get(INPUTS)
@@ -96,7 +94,6 @@ class SampleSharing:
                 "matching classes the same name."
             )
 
-    @with_former_arguments
     def integrate(
         self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> LossChange:
@@ -171,12 +168,10 @@ class TransitionSharing:
         repeats_K = scaled_repeats(arrays, len(update.arrays[REPEATS]))
         return replace(update, arrays={**update.arrays, REPEATS: repeats_K})
 
-    @with_former_arguments
     def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject transitions that differ in shape from the student's own."""
         check_rows(update, student, _sent_columns(_as_replay_student(student).transitions()))
 
-    @with_former_arguments
     def integrate(
         self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> ExperienceChange:

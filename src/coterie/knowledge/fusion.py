@@ -16,7 +16,6 @@ from torch import Tensor
 
 from coterie import combine
 from coterie.errors import CoterieError, KnowledgeUpdateError
-from coterie.former_names import with_former_arguments
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student
 from coterie.knowledge.transfer_method import ParameterChange, create_update
@@ -28,7 +27,6 @@ AggregationFunction = Callable[[Sequence[Tensor], Sequence[float]], Tensor]
 class AlphaPolicy(Protocol):
     """Decides how far a student moves towards the mean."""
 
-    @with_former_arguments
     def towards(self, mean_N: Tensor, student: Student) -> Tensor:
         """Return the student's new parameters, which lie between its own and `mean_N`."""
 
@@ -63,7 +61,6 @@ class FixedAlpha:
         found = (a for p, a in self.by_pattern.items() if fnmatch.fnmatchcase(name, p))
         return next(found, 0.0)
 
-    @with_former_arguments
     def towards(self, mean_N: Tensor, student: Student) -> Tensor:
         """Return the new parameters, or raise KnowledgeUpdateError if no pattern matches any."""
         names = student.layout.names
@@ -96,7 +93,6 @@ class LearnedAlpha:
     shares: tuple[float, ...] = (0.0, 0.25, 0.5, 0.75, 1.0)
     by_layer: int = 1
 
-    @with_former_arguments
     def towards(self, mean_N: Tensor, student: Student) -> Tensor:
         """Return the best parameters that were tried, and leave the student unchanged."""
         local_params_N = student.vector()
@@ -182,7 +178,6 @@ class ParameterFusion:
         arrays = {name: views[name] for name in shared.names}
         return create_update(teacher, self.name, arrays)
 
-    @with_former_arguments
     def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject parameters whose names or shapes differ from the student's."""
         shared = self._shared_layout(student)
@@ -194,7 +189,6 @@ class ParameterFusion:
                 f"{update.teacher}{difference}. Share prototypes or labels instead."
             )
 
-    @with_former_arguments
     def integrate(
         self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> ParameterChange:

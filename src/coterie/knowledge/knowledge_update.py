@@ -18,7 +18,6 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from coterie.errors import CoterieError, KnowledgeUpdateError
-from coterie.former_names import with_former_arguments
 from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.types import StepContext
 
@@ -214,7 +213,6 @@ class UpdateValidation:
                 "fewer parameters or samples, or compress it with a codec."
             )
 
-    @with_former_arguments
     def check(self, update: KnowledgeUpdate) -> None:
         """Raise KnowledgeUpdateError if an update has too many arrays or too large a norm."""
         if len(update.arrays) > self.max_arrays:

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
-from coterie.former_names import with_former_arguments
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student
 from coterie.knowledge.transfer_method import ParameterChange, check_rows, update_of_rows
@@ -52,14 +51,12 @@ class PolicyDistillation:
         rows = _with_policy(teacher).demonstrations()
         return update_of_rows(teacher, self.name, rows, self.max_bytes)
 
-    @with_former_arguments
     def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject updates with other spaces, and teachers that do no better than the student."""
         check_rows(update, student, _with_policy(student).demonstrations())
         if not _lead(update, student) > 0:
             raise KnowledgeUpdateError("its teacher's return is no higher than the student's")
 
-    @with_former_arguments
     def integrate(
         self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> ParameterChange:

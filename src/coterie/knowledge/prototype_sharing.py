@@ -15,7 +15,6 @@ from torch import Tensor
 
 from coterie.combine import class_means
 from coterie.errors import KnowledgeUpdateError
-from coterie.former_names import with_former_arguments
 from coterie.knowledge.feature_alignment import fit_procrustes
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student, StudentBatch
@@ -58,7 +57,6 @@ class PrototypeSharing:
         arrays = {MEANS: means_CD[has_samples_C].float(), COUNTS: count_C[has_samples_C].float()}
         return create_update(teacher, self.name, arrays, classes=classes)
 
-    @with_former_arguments
     def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject an update that is malformed or has no class in common with the student."""
         means = update.arrays.get(MEANS)
@@ -83,7 +81,6 @@ class PrototypeSharing:
                 "classes the same name."
             )
 
-    @with_former_arguments
     def integrate(
         self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> LossChange:

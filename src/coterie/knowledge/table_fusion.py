@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
-from coterie.former_names import with_former_arguments
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student
 from coterie.knowledge.transfer_method import ExperienceChange, check_rows, update_of_rows
@@ -65,7 +64,6 @@ class TableFusion:
         rows = {ENTRIES: known_K, VALUES: teacher.vector()[known_K], VISITS: visits_E[known_K]}
         return update_of_rows(teacher, self.name, rows, self.max_bytes)
 
-    @with_former_arguments
     def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject entries that do not belong to the student's table."""
         visits_E = _with_table(student).visits()
@@ -78,7 +76,6 @@ class TableFusion:
                 f"table of {len(visits_E):,}."
             )
 
-    @with_former_arguments
     def integrate(
         self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> ExperienceChange:

@@ -14,7 +14,6 @@ from torch import Tensor
 
 from coterie.combine import class_means, nearness
 from coterie.errors import JobError, KnowledgeUpdateError, NonFiniteError
-from coterie.former_names import with_former_arguments
 from coterie.knowledge.acceptance import calibrated_log_likelihood, mean_gain, utility_after_steps
 from coterie.knowledge.affinity_graph import AffinityGraph, build_affinity_graph
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
@@ -28,7 +27,6 @@ RIDGE_PENALTIES = (0.03, 0.1, 0.3, 1.0, 3.0)  # relative to the mean squared nor
 RIDGE_SCALE = 8.0  # turns predictions of 0 and 1 into logits, before their calibration
 
 
-@with_former_arguments
 def cross_loss(students: Sequence[Student]) -> AffinityGraph:
     """Measure how well each student's model predicts the samples of every other student.
 
@@ -72,7 +70,6 @@ def cross_loss(students: Sequence[Student]) -> AffinityGraph:
     )
 
 
-@with_former_arguments
 def cross_loss_row(
     student: Student, updates: Iterable[KnowledgeUpdate], peer: PeerFactory | None = None
 ) -> AffinityRow:
@@ -126,7 +123,6 @@ def measure_knowledge(
     return _relative_knowledge(student, own_B, predict, classes)
 
 
-@with_former_arguments
 def look_ahead(
     students: Sequence[Student], currency: TransferMethod, num_steps: int = 5
 ) -> AffinityGraph:

@@ -9,7 +9,6 @@ from typing import Protocol
 from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
-from coterie.former_names import with_former_arguments
 from coterie.knowledge.knowledge_update import Evidence, KnowledgeUpdate
 from coterie.knowledge.student import AuxiliaryLoss, Student
 
@@ -69,7 +68,6 @@ class ParameterChange:
     vector_N: Tensor
     shows_after = 0  # steps until the effect can be measured
 
-    @with_former_arguments
     def apply(self, student: Student) -> None:
         """Set the parameters of `student`."""
         student.place(self.vector_N)
@@ -89,7 +87,6 @@ class LossChange:
     term: AuxiliaryLoss
     shows_after: int = 5
 
-    @with_former_arguments
     def apply(self, student: Student) -> None:
         """Add the loss to the steps of `student`."""
         student.attend(self.key, self.term)
@@ -102,7 +99,6 @@ class ExperienceChange:
     absorb: Callable[[], None]
     shows_after: int = 5  # steps
 
-    @with_former_arguments
     def apply(self, student: Student) -> None:
         """Let the student absorb the experience."""
         self.absorb()
@@ -128,11 +124,9 @@ class TransferMethod(Protocol):
     def teach(self, teacher: Student) -> KnowledgeUpdate:
         """Create an update from the teacher's current knowledge."""
 
-    @with_former_arguments
     def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Raise KnowledgeUpdateError for an update that the student cannot use."""
 
-    @with_former_arguments
     def integrate(
         self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> Change:

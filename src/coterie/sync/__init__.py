@@ -5,7 +5,6 @@ This package does not import torch, so the coordinator can parse and price a str
 
 from __future__ import annotations
 
-from coterie.former_names import add_former_names
 from coterie.sync.aggregation import AggregationRule
 from coterie.sync.codecs import Codec, ErrorFeedback, Pack, Sketch
 from coterie.sync.exchange import Exchange, Payload, Reduce
@@ -36,5 +35,3 @@ __all__ = [
     "chain",
     "parse",
 ]
-
-add_former_names(globals())

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar
 
 from coterie.errors import StrategyError, TrainingError
-from coterie.former_names import with_former_arguments
 from coterie.sync.collective_ops import Collective
 from coterie.sync.exchange import (
     Exchange,
@@ -77,7 +76,6 @@ class Push(Exchange):
             "This exchange needs a parameter server. Use Reduce() to synchronise peer to peer."
         )
 
-    @with_former_arguments
     def price_at(self, payload: Payload, num_members: int, link_speed: LinkSpeed) -> float:
         """Predict the time of an upload and a download over the agent's own link."""
         return 2 * (link_speed.latency_s + payload.num_bytes / link_speed.bytes_per_s)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple, cast
 
 from coterie.all_reduce_cost import choose_all_reduce
 from coterie.errors import JobError, StrategyError, TrainingError
-from coterie.former_names import TRANSPORTS, with_former_arguments, with_former_attributes
+from coterie.former_names import TRANSPORTS
 from coterie.sync.aggregation import AggregationRule, Mean
 from coterie.sync.codecs.base import Codec, Pack, Sketch, as_bytes, from_bytes, without_feedback
 from coterie.sync.collective_ops import AllGather, AllReduce, AllToAll, Collective
@@ -94,7 +94,6 @@ class LinkSpeed(NamedTuple):
     bytes_per_s: float
 
 
-@with_former_attributes
 class Exchange(Transform, abc.ABC):
     """The base class of the transforms that combine updates. Every strategy has exactly one.
 
@@ -340,7 +339,6 @@ class Reduce(Exchange):
             return (yield from reduce_in_parts(self, own_message, memory, context))
         return (yield from reduce_by_gather(self, own_message, context))
 
-    @with_former_arguments
     def price_at(self, payload: Payload, num_members: int, link_speed: LinkSpeed) -> float:
         """Predict the seconds of an exchange from the latency L, the bandwidth B and the size S.
 

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, ClassVar
 
 from coterie import combine
 from coterie.errors import StrategyError
-from coterie.former_names import with_former_arguments
 from coterie.sync.collective_ops import Collective, SendRecv
 from coterie.sync.exchange import (
     Exchange,
@@ -99,7 +98,6 @@ class NeighbourExchange(Exchange):
         }
         return SyncResult(self.mix(own_message.payload, received), counted_weights, memory)
 
-    @with_former_arguments
     def price_at(self, payload: Payload, num_members: int, link_speed: LinkSpeed) -> float:
         send_recv_s = link_speed.latency_s + payload.num_bytes / link_speed.bytes_per_s
         return len(self.peer_offsets(num_members, 1)) * send_recv_s

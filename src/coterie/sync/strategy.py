@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, TypeVar, cast
 
 import coterie.sync.fragments as fragments
 import coterie.sync.validation as validation
-from coterie.former_names import with_former_attributes
 from coterie.sync.codecs import Codec, ErrorFeedback, Pack, Sketch
 from coterie.sync.codecs.base import without_feedback
 from coterie.sync.collective_ops import Collective
@@ -60,7 +59,6 @@ class LocalContribution:
     is_counted: bool = True  # whether it contributed to the result
 
 
-@with_former_attributes
 @dataclass(frozen=True, repr=False)
 class Strategy:
     """A chain of transforms that turns the agents' updates into a change of the global parameters.

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias, cast
 
 from coterie.errors import StrategyError
-from coterie.former_names import with_former_attributes
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -29,7 +28,6 @@ FLAT_DOUBLINGS = 5
 OVERLAP_COST = 0.6
 
 
-@with_former_attributes
 @dataclass(frozen=True, repr=False)
 class Transform:
     """One step of a strategy, which maps a vector and a memory to a new vector and a new memory.
@@ -163,7 +161,6 @@ class EfficiencyPrior:
         )
 
 
-@with_former_attributes
 @dataclass(frozen=True, repr=False)
 class Every(LocalTransform):
     """Take several optimizer steps between synchronisations, as in local SGD and FedAvg.

@@ -16,7 +16,6 @@ from torch.utils.data import DataLoader, TensorDataset
 import coterie
 from coterie.errors import CheckpointError, JobError
 from coterie.scripts.user_loop import api
-from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.steps.gradient_accumulation import AccumulatingLoader
 from coterie.scripts.user_loop.steps.micro_batches import MicroBatchWeights
 
@@ -208,11 +207,3 @@ def test_alone_an_accumulating_loader_uses_a_new_collate_function() -> None:
     _, _, loader, _ = coterie.join().prepare(*things(), accumulate=2)
     loader.collate_fn = len
     assert list(loader) == [2, 2]
-
-
-def test_the_former_names_of_epochs_and_report_loss_work():
-    me = coterie.join()
-    assert list(me.passes(2)) == list(me.epochs(2)) == [0, 1]
-    assert type(me).tell is type(me).report_loss
-    assert GroupAgent.passes is GroupAgent.epochs
-    assert GroupAgent.tell is GroupAgent.report_loss

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from coterie.config.column_spec import ColumnSpec
 from coterie.serving.http.open_inference import OpenInference, highest_classes
 from coterie.serving.http.response import Refusal
+from coterie.serving.inputs.preprocessing import encode_columns
 from tests.support.asgi import SumModel
 
 
@@ -78,3 +81,23 @@ def test_binary_answers_describe_their_own_outputs_each_time(named):
 
 def test_an_output_of_another_width_does_not_get_the_class_names():
     assert highest_classes(np.array([[5, 1, 2]]), 1, ["cat", "dog"]).tolist() == [["5:0"]]
+
+
+@pytest.mark.parametrize("keys", [{"categories": ["007", "4711"], "factors": 4}, {}])
+def test_a_category_may_be_sent_as_a_number(keys):
+    preprocessing = encode_columns([ColumnSpec(name="user", type="category", **keys)])
+    described = {"name": "m", "version": "1", "outputs": (), "class_names": ()}
+    model = SimpleNamespace(inputs=preprocessing.inputs, preprocessing=preprocessing, **described)
+
+    def encoded(datatype, binary=b"", **given):
+        tensor = {"name": "user", "datatype": datatype, "shape": [2], **given}
+        text = json.dumps({"inputs": [tensor]}).encode()
+        _, arrays = OpenInference(model).read(text + binary, b"%d" % len(text))
+        return preprocessing.prepare(arrays).tolist()
+
+    expected = encoded("BYTES", data=["4711", "007"])
+    assert encoded("FP64", data=[4711, 7]) == encoded("INT64", data=[4711, 7]) == expected
+    missing = encoded("FP64", np.array([7, np.nan]).tobytes(), parameters={"binary_data_size": 16})
+    assert missing == encoded("BYTES", data=["007", ""])
+    with pytest.raises(Refusal, match="rounded"):
+        encoded("FP64", data=[7, 2**53 + 1])

@@ -207,7 +207,10 @@ class TestSeveral:
                 DWA(3.0),
             ),
             (
-                {"call": "coterie.tasks.multi_task.weighing:GradientConflictRule", "with": {"law": "cagrad"}},
+                {
+                    "call": "coterie.tasks.multi_task.weighing:GradientConflictRule",
+                    "with": {"law": "cagrad"},
+                },
                 GradientConflictRule("cagrad"),
             ),
         ],

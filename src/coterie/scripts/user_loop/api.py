@@ -21,7 +21,6 @@ from torch.utils.data import DataLoader
 
 from coterie.config.installed import installed_trackers
 from coterie.errors import CheckpointError, JobError
-from coterie.former_names import with_former_attributes
 from coterie.machine.compute.precision import slow_dtype_warning
 from coterie.machine.compute.torch_device import best_device, device_for
 from coterie.machine.dependencies.torch_modules import device_of
@@ -47,7 +46,6 @@ T = TypeVar("T")
 current_agent: ContextVar[Callable[[], ScriptAgent]] = ContextVar("current_agent")
 
 
-@with_former_attributes
 class ScriptAgent(ABC):
     """Connects a training script to its run. Call `coterie.join()` to get one."""
 

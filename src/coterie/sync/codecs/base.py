@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, cast
 
 from coterie.errors import StrategyError, TrainingError
-from coterie.former_names import with_former_attributes
 from coterie.sync.collective_ops import Collective
 from coterie.sync.fragments import is_large, slices
 from coterie.sync.transforms import Memory, Transform
@@ -29,7 +28,6 @@ if TYPE_CHECKING:
 VALUE_PASS_NS = 1.0  # per value, to read two vectors and write a new one
 
 
-@with_former_attributes
 class Pack(Transform, abc.ABC):
     """The base class of the transforms that compress updates, directly before the exchange.
 
@@ -133,7 +131,6 @@ class Codec(Pack):
         return self.encode(delta_N, ctx), memory
 
 
-@with_former_attributes
 class Sketch(Pack):
     """A compressor that the agents compute together, with all-reduces of short vectors.
 
@@ -156,7 +153,6 @@ class Sketch(Pack):
         """
 
 
-@with_former_attributes
 @dataclass(frozen=True, repr=False)
 class ErrorFeedback(Pack):
     """Add the compression error of each update to the next one (Karimireddy et al. 2019).

@@ -16,7 +16,6 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.former_names import with_former_arguments
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.masks import Act, as_tensor, best_allowed, call_policy, join_masks
@@ -48,7 +47,6 @@ class Steps(NamedTuple):
     terminated: Tensor
     successors: Tensor
 
-    @with_former_arguments
     def returns(self, gamma: float, next_values: Tensor | None = None) -> Tensor:
         """Compute the discounted return from each step onwards.
 

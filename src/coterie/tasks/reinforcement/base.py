@@ -20,7 +20,6 @@ from torch import Tensor, nn
 from coterie.config.fields import SLUG
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
-from coterie.former_names import with_former_attributes
 from coterie.machine.dependencies.torch_internals import foreach_mul_, foreach_norm
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.collecting import Collector
@@ -59,7 +58,6 @@ class Agent(Protocol):
         """Return the greedy actions for unscaled observations."""
 
 
-@with_former_attributes
 @dataclass(frozen=True, eq=False)
 class ReinforcementTask(abc.ABC):
     """The base class of reinforcement learning tasks. All algorithms take these arguments.

@@ -13,7 +13,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.former_names import with_former_attributes
 from coterie.tasks.environments import Spaces
 from coterie.tasks.environments.make import describe
 from coterie.tasks.hooks import Progress, TrainingHooks
@@ -87,7 +86,6 @@ class QNetwork(nn.Module):
         self.target.follow(self.values, rate)
 
 
-@with_former_attributes
 @dataclass(frozen=True, eq=False)
 class DQN(ReplayTask):
     """Deep Q-Network with double Q-learning, a duelling head, prioritised replay and n-step

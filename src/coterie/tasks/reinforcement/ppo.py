@@ -15,7 +15,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.former_names import with_former_attributes
 from coterie.machine.compute.torch_device import active_generators, fork_random_state
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.datasets.samples import built
@@ -40,7 +39,6 @@ from coterie.tasks.reinforcement.segments import (
 from coterie.types import Batch
 
 
-@with_former_attributes
 @dataclass(frozen=True, eq=False)
 class PPO(ReinforcementTask):
     """Proximal Policy Optimization with a clipped objective.

@@ -15,7 +15,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from coterie.former_names import with_former_attributes
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.masks import as_tensor
@@ -370,7 +369,6 @@ class ReplayCollector:
         self._num_due %= 1  # The other learner makes these updates itself.
 
 
-@with_former_attributes
 @dataclass(frozen=True, eq=False)
 class ReplayTask(ReinforcementTask, abc.ABC):
     """The base class of `DQN` and `SAC`, which document its arguments."""

@@ -14,7 +14,6 @@ import torch
 from numpy.typing import NDArray
 
 from coterie.errors import JobError
-from coterie.former_names import with_former_arguments
 from coterie.machine.compute.torch_device import fork_random_state
 from coterie.tasks.reinforcement.table_task import GivenWalk, Table, TableLearner, TableRule
 
@@ -39,7 +38,6 @@ class Plan:
     values_S: Floats
 
 
-@with_former_arguments
 def value_iteration(model: Model, gamma: float = 0.99, tolerance: float = 1e-9) -> Plan:
     """Solve a known Markov decision process by value iteration (Bellman 1957).
 
@@ -69,7 +67,6 @@ def value_iteration(model: Model, gamma: float = 0.99, tolerance: float = 1e-9) 
             return Plan(returns_SA.argmax(1), values_S)
 
 
-@with_former_arguments
 def policy_iteration(model: Model, gamma: float = 0.99) -> Plan:
     """Solve a known Markov decision process by policy iteration (Howard 1960).
 
@@ -100,7 +97,6 @@ def policy_iteration(model: Model, gamma: float = 0.99) -> Plan:
         choices_S = np.where(is_improvable_S, returns_SA.argmax(1), choices_S)
 
 
-@with_former_arguments
 def learn_table(
     environment: Any,
     num_steps: int,

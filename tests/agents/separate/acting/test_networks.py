@@ -35,8 +35,7 @@ def test_another_network_learns_the_policy_of_a_better_teacher_only(learner, alg
 @pytest.mark.parametrize("is_kept", [True, False])
 def test_only_transitions_that_are_kept_enter_the_replay(learner, world, is_kept):
     teacher, student = (
-        learner(name, *world, {"method": "transitions"}, **SMALL).student
-        for name in ("ann", "bob")
+        learner(name, *world, {"method": "transitions"}, **SMALL).student for name in ("ann", "bob")
     )
     before, kept = student.vector(), student.snapshot()
     assert teacher.transitions()["priority"].std() > 0

@@ -18,7 +18,8 @@ def train(folder, tasks, until, **options):
 
 
 def test_learners_who_share_find_the_way_in_steps_that_are_too_few_alone(learner):
-    sharing, store = {"method": "transitions", "every": 1, "acceptance": "open"}, MemoryUpdateStore()
+    sharing = {"method": "transitions", "every": 1, "acceptance": "open"}
+    store = MemoryUpdateStore()
     alone, *group = (learner(name, "CliffWalking-v1", "q-learning", sharing) for name in "abcde")
     for _ in range(14):
         alone.student.step()
