@@ -20,6 +20,7 @@ from coterie.federation.owner import OwnerAgent
 from coterie.federation.private_rounds import make_rounds
 from coterie.federation.roster import Roster, Wait, Waits
 from coterie.federation.rounds import RoundResult
+from coterie.migrations.checkpoints import migrate_federation_meta
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
@@ -384,7 +385,7 @@ def _starting_point(
             "hold for all rounds, so keep the settings or start a new run."
         )
     checkpoint.check_layout(owner.layout.whole, saved.meta)
-    frozen: Any = saved.meta.get("frozen", owner.trainer.frozen)  # older checkpoints have none
+    frozen = migrate_federation_meta(saved.meta, owner.trainer.frozen)["frozen"]
     if names := differing(frozen, owner.trainer.frozen):
         raise CheckpointError(
             f"The model's frozen weights or buffers have changed since {saved.folder} was saved: "

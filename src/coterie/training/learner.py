@@ -31,6 +31,7 @@ from coterie.machine.compute.torch_device import (
 from coterie.machine.dependencies.libraries import loaded_libraries
 from coterie.machine.dependencies.torch_import import keep_freed_memory
 from coterie.machine.dependencies.torch_internals import has_gradient_hooks
+from coterie.migrations.checkpoints import migrate_evaluations, migrate_learner
 from coterie.runs.signature import Signature
 from coterie.sync.fragments import is_large
 from coterie.tasks.base import (
@@ -724,21 +725,22 @@ class ModelLearner:
 
     def restore(self, weights: dict[str, Tensor], private: dict[str, Any]) -> None:
         """Load weights and private state, or raise CheckpointError if they do not fit."""
+        private = migrate_learner(private, self.layout.names)
         check_weights(self.model.state_dict(), weights)
         check_optimizer_kind(self.optimizer, private)
         if self._pins and "pins" in private:
             self._check_base_model(private["pins"])
         self.model.load_state_dict(weights)
-        self._trained_parameters.share(private.get("trained", self.layout.names))
+        self._trained_parameters.share(private["trained"])
         self.abandon_send_buffers()
         load_optimizer_state(private, self.optimizer, self.scheduler, self.progress)
-        self.random_state.restore(private.get("draws", ()))  # older checkpoints have none
+        self.random_state.restore(private["draws"])
         if self.setup.user_loop is not None and private.get("reads_ahead"):
             self.setup.user_loop.expect_read_ahead()
         if self.collector is not None:
             self.collector.restore(private["collected"])
         if self.evaluator is not None:
-            self.evaluator.restore(private.get("evaluations"))
+            self.evaluator.restore(migrate_evaluations(private))
 
     def _check_base_model(self, pins: Mapping[str, Any]) -> None:
         """Compare what the user's code has loaded with the pins of a checkpoint."""

@@ -46,7 +46,7 @@ def load_optimizer_state(
     if scheduler and state["scheduler"] is not None:
         scheduler.load_state_dict(state["scheduler"])
     for name in COUNTS:
-        setattr(progress, name, state.get(name, 0))  # older checkpoints lack the last one
+        setattr(progress, name, state[name])
 
 
 @functools.lru_cache(maxsize=64)

@@ -278,7 +278,6 @@ class PolicyEvaluator:
     def state(self) -> dict[str, Any]:
         return asdict(self.schedule)
 
-    def restore(self, state: Mapping[str, Any] | None) -> None:
-        """Load a state, which older checkpoints lack."""
+    def restore(self, state: Mapping[str, Any]) -> None:
         self.player.assign([])
-        self.schedule = EvaluationSchedule(**state or {"has_seen_start": False})
+        self.schedule = EvaluationSchedule(**state)

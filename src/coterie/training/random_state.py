@@ -78,19 +78,15 @@ class RandomState:
         own = {"model": [state.clone() for state in self._own_states]} if self._own_states else {}
         return {"torch": [state.clone() for state in self._states], **own, **numbers}
 
-    def restore(self, state: Mapping[str, Any] | Sequence[Tensor]) -> None:
-        """Load a state for the devices that it covers.
-
-        Older checkpoints hold a list, which contains only torch's states.
-        """
-        fields = state if isinstance(state, Mapping) else {"torch": state}
-        for index, saved in enumerate(fields["torch"][: len(self._states)]):
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load a state for the devices that it covers."""
+        for index, saved in enumerate(state["torch"][: len(self._states)]):
             if saved.shape == self._states[index].shape:  # CUDA's state means nothing to MPS
                 self._states[index] = saved.clone()
-        self._load_own(fields.get("model", ()))
-        if "numpy" in fields:
+        self._load_own(state.get("model", ()))
+        if "numpy" in state:
             self.release()
-            self._python_states = _unpack_python_states(fields)
+            self._python_states = _unpack_python_states(state)
 
     def _load_own(self, states: Sequence[Tensor]) -> None:
         with torch.no_grad():

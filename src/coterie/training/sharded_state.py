@@ -23,6 +23,7 @@ from coterie.data.pretrained.weights_files import (
 )
 from coterie.errors import CheckpointError
 from coterie.machine.files.byte_ranges import LocalFile
+from coterie.migrations.checkpoints import migrate_learner, migrate_split_trainer
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.checkpoints.manifest import read_meta, shard_file, shard_files
 from coterie.runs.checkpoints.stored_weights import BEST, find_weights
@@ -64,7 +65,7 @@ class ShardedState:
         if not (shards := shard_files(manifest)):
             return cls._open_whole(checkpoint, states, meta)
         stored = unpack_state((checkpoint / TRAINER_FILE).read_bytes())
-        state = cls(stored["trainer"], _optimizer=stored["plain_values"])
+        state = cls(migrate_split_trainer(stored["trainer"]), _optimizer=stored["plain_values"])
         for number, file in enumerate(shards):
             places = TensorFiles.open([checkpoint / file]).places
             state._weights |= places
@@ -77,8 +78,8 @@ class ShardedState:
 
     @classmethod
     def _open_whole(cls, folder: Path, states: list[str], meta: Mapping[str, Any]) -> ShardedState:
-        private = open_state(folder / states[0])["private"]
         names = meta["layout"]["names"]
+        private = migrate_learner(open_state(folder / states[0])["private"], names)
         (group, *others) = private["optimizer"]["param_groups"]
         if others or len(group["params"]) != len(names):
             raise CheckpointError(
@@ -89,7 +90,7 @@ class ShardedState:
         trainer = {key: private[key] for key in ("optimizer_kind", "scheduler", *COUNTS)}
         places = TensorFiles.open([folder / MODEL_FILE]).places
         return cls(
-            _loaded(trainer | {"param_group": group}),
+            _loaded(trainer | {"param_group": group, "other_param_groups": []}),
             _weights={name: places[name] for name in names},
             _optimizer={name_of[i]: values for i, values in private["optimizer"]["state"].items()},
             _shard_of=dict.fromkeys(names, 0),

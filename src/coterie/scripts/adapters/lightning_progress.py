@@ -14,6 +14,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from coterie.migrations.checkpoints import migrate_lightning_progress
 from coterie.scripts.adapters.lightning_attributes import OtherAttributes
 from coterie.training.serialization import copy_to_cpu
 
@@ -72,13 +73,14 @@ class FitProgress:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        state = migrate_lightning_progress(state, os.getcwd())
         if self._weights is not None:
             self._model.load_state_dict(self._weights)
             self._trainer.limit_val_batches = self._validation_limit
             self._weights = None
         for each, values in zip(self._stateful(), state["stateful"], strict=True):
             if hasattr(each, "best_k_models") and not os.path.isdir(values["dirpath"] or ""):
-                values = _in_own_folder(values, state.get("folder", os.getcwd()))
+                values = _in_own_folder(values, state["folder"])
             # A resumed run logs to a new folder, where ModelCheckpoint would forget its best files.
             if hasattr(each, "best_k_models") and os.path.isdir(values["dirpath"] or ""):
                 each.dirpath = values["dirpath"]
@@ -90,7 +92,7 @@ class FitProgress:
         self._numbers, self.num_taken = state["numbers"], state["num_taken"]
         self.load_numbers(self._numbers)
         self._trainer.callback_metrics.update(state["metrics"])
-        if self._warn and (text := self._others.warning(state.get("others", {}))):
+        if self._warn and (text := self._others.warning(state["others"])):
             self._warn(text)
 
     def _stateful(self) -> list[Any]:

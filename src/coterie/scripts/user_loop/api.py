@@ -25,6 +25,7 @@ from coterie.machine.compute.precision import slow_dtype_warning
 from coterie.machine.compute.torch_device import best_device, device_for
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.machine.files.atomic_file import atomic_write
+from coterie.migrations.checkpoints import migrate_saved_file
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.scripts.user_loop.batches.drawn_batches import DrawnSamples, drawn_loader
 from coterie.scripts.user_loop.losses.summed_loss import Reduction
@@ -375,11 +376,10 @@ class ScriptAgent(ABC):
                 "share their parameters. Call it before the first epoch."
             )
         try:
-            state = unpack_state(Path(path).read_bytes())
+            state = migrate_saved_file(unpack_state(Path(path).read_bytes()))
             prepared.uncompiled_model.load_state_dict(state["weights"])
             prepared.optimizer.load_state_dict(state["optimizer"])
             saved = state.get("scheduler", [])
-            saved = [saved] if isinstance(saved, dict) else saved  # the first release had one
             for scheduler, values in zip(prepared.schedulers, saved, strict=False):
                 scheduler.load_state_dict(values)
         except (OSError, LookupError, RuntimeError, ValueError) as error:

@@ -107,9 +107,9 @@ ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
     "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
 )
-OLD_CHECKPOINT_WARNING = (
-    "This checkpoint is from an earlier release, so any step counters and moving averages of the "
-    "script start again. If training depends on them, start a new run."
+NO_SCRIPT_STATE_WARNING = (
+    "This checkpoint holds no variables of the script, so any step counters and moving averages "
+    "start again. If training depends on them, start a new run."
 )
 LOCAL_GATHER_ERROR = (
     "me.gather needs all agents to compute each step together, which this run's strategy does not "
@@ -756,7 +756,7 @@ class GroupAgent(ScriptAgent):
         if self._context.files:
             worker.resume(self._context.files)
             if worker.committed_round and not self._state.has_missed_steps:
-                self.warn(OLD_CHECKPOINT_WARNING)
+                self.warn(NO_SCRIPT_STATE_WARNING)
             self._state.has_missed_steps = False  # every agent starts from this checkpoint
 
     def _describe_own_loop(self) -> LoopStatus:

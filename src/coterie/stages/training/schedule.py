@@ -56,7 +56,7 @@ class HyperparameterSchedule:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load a state, or raise CheckpointError if it belongs to another optimizer."""
         check_optimizer_kind(self.optimizer, state)
-        groups = [state["param_group"], *state.get("other_param_groups", ())]
+        groups = [state["param_group"], *state["other_param_groups"]]
         if len(groups) != len(self.optimizer.param_groups):
             raise CheckpointError(
                 "The checkpoint's optimizer has other parameter groups than the job's. Resume with "

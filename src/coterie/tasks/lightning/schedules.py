@@ -9,6 +9,7 @@ from typing import Any
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from coterie.errors import JobError
+from coterie.migrations.checkpoints import migrate_lightning_schedules
 
 
 @dataclass(frozen=True)
@@ -88,7 +89,6 @@ class ModuleSchedules:
         return {"schedulers": [config.scheduler.state_dict() for config in self.configs]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the state of each scheduler. Older checkpoints hold a single state."""
-        states = state.get("schedulers", [state])
+        states = migrate_lightning_schedules(state)["schedulers"]
         for config, own_state in zip(self.configs, states, strict=True):
             config.scheduler.load_state_dict(own_state)

@@ -15,6 +15,7 @@ import torch
 from numpy.typing import NDArray
 
 from coterie.errors import Aborted, CheckpointError
+from coterie.migrations.checkpoints import migrate_episodes
 from coterie.tasks.environments import (
     Environments,
     EnvironmentSource,
@@ -115,9 +116,9 @@ class OngoingEpisodes:
             return False
         self._environments = environments
         self.observations_V = stored["observations"].numpy().copy()
-        self.is_first_V[:] = stored.get("is_first", False)
-        self._returns_V[:] = stored["returns"].numpy() if "returns" in stored else np.nan
-        self._lengths_V[:] = stored.get("lengths", 0)
+        self.is_first_V[:] = stored["is_first"]
+        self._returns_V[:] = np.asarray(stored["returns"])
+        self._lengths_V[:] = stored["lengths"]
         return True
 
     @property
@@ -195,5 +196,5 @@ class OngoingEpisodes:
             self._problems = list(self.remarks())
             self._environments.close()
         self._environments = None
-        self._stored = state
+        self._stored = migrate_episodes(state)
         self._recent_returns = deque(state.get("recent_returns", ()), maxlen=NUM_RECENT)

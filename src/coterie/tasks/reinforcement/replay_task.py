@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from coterie.machine.dependencies.torch_modules import device_of
+from coterie.migrations.checkpoints import migrate_replay_buffer
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.masks import as_tensor
 from coterie.tasks.reinforcement.networks import Scaled, suitable_threads
@@ -196,6 +197,7 @@ class Replay:
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load a saved state. If it does not fit into this buffer, keep the newest steps."""
+        state = migrate_replay_buffer(state)
         columns = [column.numpy() for column in state["columns"]]
         priorities = state["priorities"].numpy()
         order = np.arange(len(priorities))
@@ -208,8 +210,8 @@ class Replay:
             self._columns[-1][: len(order)] = column[order]
         self._priorities[: len(order)] = priorities[order]
         self._highest = state["highest"]
-        self._gaps[: len(order)] = state["gaps"].numpy()[order] if "gaps" in state else 0
-        ages = state.get("ages", ())
+        self._gaps[: len(order)] = np.asarray(state["gaps"])[order]
+        ages = state["ages"]
         self._newest = {key: self._num_added - age for key, age in ages if age <= len(order)}
 
 

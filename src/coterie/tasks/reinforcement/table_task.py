@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from coterie.errors import JobError
+from coterie.migrations.checkpoints import migrate_table_collector
 from coterie.tasks.environments import EnvironmentSource, Spaces, make_environments
 from coterie.tasks.environments.layouts import Choices
 from coterie.tasks.environments.make import describe, is_array_native
@@ -279,9 +280,10 @@ class TableCollector(TableLearner):
         return {**self._walk.state(), "visits": visits_SA, "allowed": dict(self._walk.allowed)}
 
     def restore(self, state: Mapping[str, Any]) -> None:
+        state = migrate_table_collector(state)
         self._walk.restore(state)
         self.visits_SA = state["visits"].numpy().copy()
-        self._walk.allowed = dict(state.get("allowed", {}))
+        self._walk.allowed = dict(state["allowed"])
 
     def restart(self) -> None:
         self._walk.restore({})

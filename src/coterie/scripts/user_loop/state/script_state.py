@@ -22,6 +22,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from coterie.machine.dependencies.torch_internals import tree_leaves
+from coterie.migrations.checkpoints import migrate_script_loop
 from coterie.scripts.user_loop.loop import ScriptLoop
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.state.changed_numbers import ChangedNumbers, unrestored_warning
@@ -319,18 +320,19 @@ class LoopState(ScriptState):
 
     def load_state_dict(self, state: State) -> None:
         """Keep a state until the script has reached its position."""
+        state = migrate_script_loop(state)
         self._note_arrival(state)
         self._pending = None
-        self._epoch_values |= state.get("epoch_values", {})
-        self.loop_starts |= state.get("loop_starts", {})
-        self._loaded_epoch = state.get("step", {}).get("epoch", -1)
-        self._num_edits = Counter(state.get("edits", ()))
+        self._epoch_values |= state["epoch_values"]
+        self.loop_starts |= state["loop_starts"]
+        self._loaded_epoch = state["step"].get("epoch", -1)
+        self._num_edits = Counter(state["edits"])
         is_replayed = state.get("variables") and self.replayed and state["position"] != ENDED
-        self._numbers.load_state_dict({} if is_replayed else state.get("numbers", {}))
-        has_counters = bool(state.get("counters"))  # after one step, any integer may be a counter
+        self._numbers.load_state_dict({} if is_replayed else state["numbers"])
+        has_counters = bool(state["counters"])  # after one step, any integer may be a counter
         sets_rate = self._sets_rate_in_epochs or (self._num_edits and not self._has_schedulers)
-        has_state = has_counters or sets_rate or state["registered"] or state.get("results")
-        if (step := state.get("step")) and (has_state or any(step["agreed"]) or self.files):
+        has_state = has_counters or sets_rate or state["registered"] or state["results"]
+        if (step := state["step"]) and (has_state or any(step["agreed"]) or self.files):
             self._pending = state
             self._has_reached_step = False
         else:
@@ -414,7 +416,7 @@ class LoopState(ScriptState):
             self._check_updates(state, variables)
             self._observed.rewind_first_step(variables)
             self._check_indices(state, variables)
-            self._numbers.load_state_dict(state.get("numbers", {}))
+            self._numbers.load_state_dict(state["numbers"])
             self._report_numbers(variables, state)
         if state["position"] == ENDED:  # only what is changed in place is newer than the last step
             results = [each for each in results if each[0] not in state["reassigned"]]

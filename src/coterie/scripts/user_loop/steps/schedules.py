@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from coterie.errors import JobError
+from coterie.migrations.checkpoints import migrate_script_schedules
 from coterie.scripts.user_loop.loop import ScriptLoop
 
 Agree = Callable[[str, Any], Any]  # the first agent's value under a key, given one's own
@@ -176,8 +177,8 @@ class SharedScheduler:
         self.inner.load_state_dict(state["inner"])
         self._every = state["every"]
         self._num_steps, self._num_epochs = state["num_steps"], state["num_passes"]
-        self._takes_value = state.get("takes_value", self._takes_value)  # older ones lack these
-        self._start = state.get("start")
+        self._takes_value = state["takes_value"]
+        self._start = state["start"]
 
 
 class SchedulerProxy:
@@ -213,5 +214,6 @@ class SharedSchedules:
         return {**first, "others": others}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        for part, values in zip(self.parts, (state, *state.get("others", ())), strict=False):
+        state = migrate_script_schedules(state)
+        for part, values in zip(self.parts, (state, *state["others"]), strict=False):
             part.load_state_dict(values)
