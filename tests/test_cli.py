@@ -42,7 +42,7 @@ EXAMPLES = ROOT / "examples"
 ERRORS = [e for e in vars(errors).values() if isinstance(e, type) and issubclass(e, CoterieError)]
 ERRORS.remove(errors.PeerUnreachable)  # It takes a peer's name, and never leaves a worker.
 WARNING = {"kind": "warning", "time_s": 1.0, "text": "a full disk"}
-DECISION = {"kind": "decision", "number": 1, "cause": "the run begins", "chosen": {}}
+DECISION = {"kind": "decision", "number": 1, "cause": "first plan", "chosen": {}}
 JOB = """\
 name: first
 task: {model: nets:small, train: sets:train, test: sets:test}
@@ -924,14 +924,14 @@ class TestExplain:
         write_run(runs / "first", DECISION)
         by_name = coterie("explain", "first", "--runs", runs)
         assert by_name.exit_code == 0
-        assert by_name.stdout.startswith("Decision 1: the run begins.\n")
+        assert by_name.stdout.startswith("Decision 1: first plan.\n")
         assert by_name.stdout == coterie("explain", runs / "first").stdout
 
     def test_as_json(self, runs: Path) -> None:
         write_run(runs / "first", DECISION)
         reply = last_json(coterie("explain", "first", "--runs", runs, "--json"))
         assert reply["folder"] == str(runs / "first")
-        assert [d["cause"] for d in reply["decisions"]] == ["the run begins"]
+        assert [d["cause"] for d in reply["decisions"]] == ["first plan"]
 
     def test_a_run_without_decisions_says_so(self, runs: Path) -> None:
         write_run(runs / "first")

@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 
 from coterie import load_job, parse
 from coterie.coordinator.state.run_report import decision_from_event
+from coterie.migrations.events import migrate_events
 from coterie.world import Device, Link, Option, World
 
 RUNS = ["digits/runs/digits", "loop/runs/train", "drill/runs/drill", "scripts/runs/scripts"]
@@ -120,7 +121,7 @@ def test_stored_strategies_equal_those_of_new_decisions(old):
     stored["chosen"]["strategy"] = "chain(Reduce(road='star', quorum=2))"
     estimate = {"kind": "[Reduce(road='star')]", "factor": 1.0, "doubt": 0.1, "num_reports": 3}
     stored["world"]["learned"] = [estimate]
-    decision = decision_from_event(stored)
+    decision = decision_from_event(next(migrate_events([stored])))
     assert decision.chosen.strategy == repr(parse("parameter-server(2)"))
     assert decision.world.learned[0].kind == str([parse("parameter-server").exchange])
 

@@ -49,7 +49,7 @@ EVENTS: list[Event] = [
     agent("desk", "ready"),
     agent("pi", "ready"),
     {"kind": "measured", "member": "desk", "solo_per_s": 4210.0},
-    decision({"desk": 80, "pi": 20}, cause="the run begins", reasons=["pi is on a slow link"]),
+    decision({"desk": 80, "pi": 20}, cause="first plan", reasons=["pi is on a slow link"]),
     {"kind": "outcome", "decision": 1, "predicted_round_s": 0.5, "achieved_round_s": 0.6},
     {"kind": "fault", "member": "pi", "action": "kill"},
     agent("pi", "lost"),
@@ -137,9 +137,6 @@ def test_devices_keep_their_rows() -> None:
         ({"until": {"steps": 50}}, {"epochs": 2.5, "steps": 25}, "epoch 3, step 25/50"),
         ({"until": {"minutes": 90}}, {"elapsed_s": 61}, "1:01 of 1:30:00"),
         ({"until": {"rounds": 9}, "guests": 3}, {"round": 2, "steps": 2}, "round 2/9"),
-        # The first release logged no `epochs`, and counted samples from zero after a resume.
-        ({"until": UNTIL}, {"samples": 1500}, "epoch 2/4"),
-        ({"until": UNTIL, "resumed_from": "a"}, {"samples": 50, "data_epoch": 2}, "epoch 3/4"),
     ],
 )
 def test_progress_is_shown_against_each_limit(run: Event, progress: Event, text: str) -> None:

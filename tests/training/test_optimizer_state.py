@@ -21,16 +21,15 @@ def sgd(num_parameters: int = 1) -> torch.optim.Optimizer:
     return torch.optim.SGD([nn.Parameter(torch.ones(1)) for _ in range(num_parameters)], lr=1.0)
 
 
-def test_the_state_of_an_older_checkpoint_lacks_a_count() -> None:
+def test_the_rate_the_schedule_and_the_counts_are_restored() -> None:
     first, second = sgd(), sgd()
     schedule, other = StepLR(first, 1, 0.5), StepLR(second, 1, 0.5)
     first.step()
     schedule.step()
     state = optimizer_state(first, schedule, Progress(num_steps=3, data_epoch=1, num_epoch_steps=2))
-    del state["num_epoch_steps"]
     progress = Progress(num_epoch_steps=7)
     load_optimizer_state(state, second, other, progress)
-    assert (progress.num_steps, progress.data_epoch, progress.num_epoch_steps) == (3, 1, 0)
+    assert (progress.num_steps, progress.data_epoch, progress.num_epoch_steps) == (3, 1, 2)
     assert (second.param_groups[0]["lr"], other.last_epoch) == (0.5, 1)
 
 

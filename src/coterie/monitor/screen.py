@@ -70,7 +70,7 @@ def position(state: ScreenState) -> list[str]:
         value = min(value or 0, limit) if word == "epoch" else value or 0
         return f"{word} {value:,.10g}/{limit:,.10g}"
 
-    epochs = _epochs_done(run, progress)
+    epochs = number_of(progress, "epochs")
     clock = ""
     if "minutes" in until:
         elapsed_s = number_of(progress, "elapsed_s") or 0.0
@@ -81,18 +81,6 @@ def position(state: ScreenState) -> list[str]:
         epoch = counter("epoch", None if epochs is None else max(1, math.ceil(epochs)))
         texts = [epoch, clock, counter("step", number_of(progress, "steps"))]
     return [text for text in texts if text]
-
-
-def _epochs_done(run: Event, progress: Event) -> float | None:
-    if (epochs := number_of(progress, "epochs")) is not None:
-        return epochs
-    # Older logs count samples, and start from zero again after a resume.
-    samples = number_of(progress, "samples")
-    num_train = number_of(run, "num_train")
-    if samples and num_train and "resumed_from" not in run:
-        return samples / num_train
-    finished = number_of(progress, "data_epoch")
-    return None if finished is None else finished + 1
 
 
 def _format_clock(seconds: float) -> str:

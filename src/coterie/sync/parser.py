@@ -70,15 +70,6 @@ def _similar_name(name: str) -> str:
     return next(iter(get_close_matches(name, [*RECIPE_NAMES, *TRANSFORMS], n=1)), "")
 
 
-def with_current_names(text: str) -> str:
-    """Rewrite a strategy that an earlier release stored into the form that `repr` gives now.
-
-    >>> with_current_names("chain(Reduce(road='star', quorum=3))")
-    "chain(Reduce(transport='server', quorum=3))"
-    """
-    return text.replace("road='star'", "transport='server'")
-
-
 def _parse_expression(expression: str, text: str) -> ast.expr:
     try:
         return ast.parse(expression, mode="eval").body

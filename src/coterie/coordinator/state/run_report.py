@@ -11,7 +11,6 @@ from coterie.coordinator.state.planning import PlanningState
 from coterie.coordinator.state.run_state import Run
 from coterie.planner.cost.goodput import solo_samples_per_s
 from coterie.runs.log import events
-from coterie.sync.parser import with_current_names
 from coterie.world import Decision, Device, EfficiencyEstimate, Layer, Link, Option, World
 
 
@@ -140,7 +139,7 @@ def decision_from_event(event: Mapping[str, Any]) -> Decision:
 
     def option(stored: Mapping[str, Any]) -> Option:
         known = {name: value for name, value in stored.items() if name in option_fields}
-        return Option(**{**known, "strategy": with_current_names(known["strategy"])})
+        return Option(**known)
 
     return Decision(
         number=event["number"],
@@ -157,13 +156,10 @@ def world_from_event(stored: Mapping[str, Any]) -> World:
     parts = {
         "devices": tuple(Device(**device) for device in stored["devices"]),
         "links": tuple(Link(**link) for link in stored["links"]),
-        "chain": tuple(Layer(**layer) for layer in stored.get("chain", ())),
-        "learned": tuple(
-            EfficiencyEstimate(**{**kind, "kind": with_current_names(kind["kind"])})
-            for kind in stored.get("learned", ())
-        ),
-        "time_factors": tuple((kind, factor) for kind, factor in stored.get("time_factors", ())),
-        "cut_off": tuple((a, b) for a, b in stored.get("cut_off", ())),
+        "chain": tuple(Layer(**layer) for layer in stored["chain"]),
+        "learned": tuple(EfficiencyEstimate(**estimate) for estimate in stored["learned"]),
+        "time_factors": tuple((kind, factor) for kind, factor in stored["time_factors"]),
+        "cut_off": tuple((a, b) for a, b in stored["cut_off"]),
     }
     return World(**{**stored, **parts})
 

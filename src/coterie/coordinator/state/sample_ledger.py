@@ -399,7 +399,7 @@ class SampleLedger:
         return cls(
             **{name: event[name] for name in _STORED_COUNTS},
             free={int(epoch): _to_spans(spans) for epoch, spans in event["free"].items()},
-            partitioned_epochs=set(event.get("in_parts", ())),
+            partitioned_epochs=set(event["in_parts"]),
             issued=dict(map(_entry_to_round, event["issued"])),
             provisional=dict(map(_entry_to_round, event["provisional"])),
             anchor_epoch=event.get("anchor_epoch"),

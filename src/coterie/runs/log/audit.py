@@ -9,12 +9,12 @@ from itertools import pairwise
 
 from coterie.errors import CoterieError
 from coterie.leases import Span, count_positions, merge_spans
+from coterie.migrations.events import mark_unrecorded_epochs
 from coterie.runs.log.committed import CommittedRounds
 from coterie.runs.log.event_text import Event, mapping_of, number_of
 
 MAX_LISTED_SPANS = 5  # in a summary
 UNAUDITED_KINDS = frozenset({"block", "pace", "said", "work"})  # the frequent ones
-ONE_DEVICE = "plain torch loop"  # older releases logged no samples with this strategy
 
 
 @dataclass(frozen=True)
@@ -117,7 +117,7 @@ class Audit:
 
     @property
     def num_unrecorded(self) -> int:
-        """The number of samples that the log of an older release does not account for."""
+        """The number of samples of which the log has no record."""
         return sum(count_positions(epoch_audit.unrecorded) for epoch_audit in self.epoch_audits)
 
     @property
@@ -170,28 +170,20 @@ class _TrainingRecord:
     last_round: int = 0  # the highest committed round
     finished: dict[int, _FinishedEpoch] = field(default_factory=dict)
     learners: Event = field(default_factory=dict)  # the last reported row of each separate task
-    is_logged: bool = True  # whether the present run logs samples
-    has_gap: bool = False  # whether samples went unlogged since the last complete epoch
 
     def add(self, event: Event) -> None:
         kind = event["kind"]
         if kind in ("run", "task"):
             self.num_train = event.get("num_train") or self.num_train
-        if kind == "run":
-            self.is_logged = event.get("strategy") != ONE_DEVICE or "resumed_round" in event
         if (resumed_round := number_of(event, "resumed_round")) is not None:
             self._undo_after(resumed_round)
         elif kind == "committed":
             self.committed.append((event["data_epoch"], CommittedRounds.of(event)))
             self.last_round = max(self.last_round, event.get("last_round", 0))
-            self.is_logged = True
         elif kind == "epoch":
-            has_gap = self.has_gap or not self.is_logged
+            has_gap = event.get("is_unrecorded", False)
             epoch = _FinishedEpoch(self.last_round, self.num_train, has_gap)
             self.finished[event["data_epoch"]] = epoch
-            self.has_gap = not self.is_logged
-        elif kind == "checkpoint":
-            self.has_gap |= not self.is_logged
         elif kind in ("progress", "summary"):
             self.learners = mapping_of(event, "pupils") or self.learners
 
@@ -203,7 +195,7 @@ class _TrainingRecord:
 
 def _audit(events: Iterable[Event]) -> Audit:
     record = _TrainingRecord()
-    for event in events:
+    for event in mark_unrecorded_epochs(events):
         record.add(event)
     if not all(epoch.num_train for epoch in record.finished.values()):
         raise CoterieError(
@@ -222,7 +214,7 @@ def _audit(events: Iterable[Event]) -> Audit:
 
 
 def _audit_learner(name: str, row: Event) -> LearnerAudit | None:
-    """Audit a separate task. Return None before its first epoch and for older logs."""
+    """Audit a separate task. Return None before its first epoch, or if the row lacks a count."""
     num_train = row.get("num_train")
     num_epochs = row.get("epochs")
     if not num_train or not num_epochs or num_epochs < 1:

@@ -2,7 +2,7 @@
 
 Frequent events are merged within windows, which get wider as the run gets longer. A log therefore
 never has many more of them than after an hour, and its readers need no index. All other events,
-and all that an earlier release has written, are kept byte for byte.
+and all that precede the first run in the current format, are kept byte for byte.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """A run's event log: a file with one JSON object per line.
 
 Every event has `seq` (counted from 0), `time_s` (Unix time) and `kind`, followed by its own fields.
-An incomplete last line, which a crash may leave, is ignored. Readers tolerate missing and unknown
-fields, so logs of other versions stay readable.
+An incomplete last line, which a crash may leave, is ignored. Readers get every event in the current
+format, and tolerate missing and unknown fields.
 
 Events are only appended, but the writer of a long log replaces it by a compacted copy from time to
 time. Readers then find their place again by `seq`.
@@ -25,6 +25,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 from coterie.config.hidden_secrets import hide_values
 from coterie.errors import CoterieError
+from coterie.migrations.events import migrate_events
 from coterie.runs.log.compaction import seq_and_kind
 from coterie.runs.log.compactor import Compactor
 
@@ -165,6 +166,9 @@ class StoredEvents:
         return self._end.offset_bytes > 0
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
+        return migrate_events(self._read())
+
+    def _read(self) -> Iterator[dict[str, Any]]:
         with _explained(READ_ERROR, self._path), self._path.open("rb") as file:
             end_bytes = _find(file, self._end)
             counted = _lines(file, 0, end_bytes) if self._keep_last else ()
@@ -214,7 +218,13 @@ def follow(
     >>> list(follow("no/such/events.jsonl", until=lambda: True))
     []
     """
-    path, place = Path(path), _Place()
+    return migrate_events(_follow(Path(path), until, sleep, first_seq))
+
+
+def _follow(
+    path: Path, until: Callable[[], bool], sleep: Callable[[float], None], first_seq: int
+) -> Iterator[dict[str, Any]]:
+    place = _Place()
     while True:
         is_last = until()
         with contextlib.suppress(FileNotFoundError), path.open("rb") as file:

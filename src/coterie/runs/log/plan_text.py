@@ -1,7 +1,7 @@
 """Describes a training plan in plain words, with the common names of strategies.
 
-Strategies are recognised by their expressions as text, so this also works for the logs of earlier
-releases, whose expressions the current parser may not accept.
+Strategies are recognised by their expressions as text, so that reading a log never depends on
+the parser.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ _VARIANTS = {
     r"\bKrum\(": "Krum",
     r"MultiKrum\(": "Multi-Krum",
     r"CentredClip\(": "centred clipping",
-    r"'server'|'star'": "through a parameter server",
+    r"'server'": "through a parameter server",
 }
 _STEP_QUALIFIERS = {"DyLU": "up to ", "Timed": "timed rounds of about "}
-_FIRST_CAUSES = ("", "first plan", "one agent", "the job has guests", "the run begins")
+_FIRST_CAUSES = ("", "first plan", "one agent", "the job has guests")
 
 
 def strategy_name(expression: str) -> str:
