@@ -1,3 +1,5 @@
+import json
+
 import pytest
 
 from coterie.errors import CoterieError, JobError
@@ -33,6 +35,20 @@ def test_terms_bring_no_script_and_no_folder():
     terms.job["task"] = 5
     with pytest.raises(CoterieError, match="terms are incomplete"):
         terms.job_at("here")
+
+
+def test_the_terms_that_an_earlier_release_stored_keep_their_consent(tmp_path):
+    agreed = AgreedTerms(run_id="a1", name="ann", terms=SmallFederation().owner.terms())
+    stored = agreed.model_dump(mode="json")
+    terms = stored["terms"]
+    del terms["job"]["task"]["blocks"], terms["job"]["task"]["stages"]
+    del terms["signature"]["processor_files"], terms["signature"]["unstored_weights"]
+    for key in ("download", "scored_by", "split"):
+        del terms["job"]["federation"][key]
+    (tmp_path / TERMS_FILE).write_text(json.dumps(stored))
+    kept = AgreedTerms.read(tmp_path, "a1").terms
+    assert kept.digest == agreed.terms.digest
+    assert kept.job_at(".") == agreed.terms.job_at(".")
 
 
 def test_terms_are_kept_and_folders_of_others_refused(tmp_path):

@@ -14,10 +14,8 @@ from pydantic import (
     Discriminator,
     Field,
     GetJsonSchemaHandler,
-    SerializerFunctionWrapHandler,
     Tag,
     field_validator,
-    model_serializer,
     model_validator,
 )
 from pydantic.json_schema import JsonSchemaValue
@@ -117,12 +115,6 @@ class TaskSpec(DatasetTaskSection):
         if self.stages and not self.blocks:
             raise JobError("`stages` needs the name of the model's list of blocks. Add `blocks`.")
         return self
-
-    @model_serializer(mode="wrap")
-    def _without_unused_split(self, serialize: SerializerFunctionWrapHandler) -> Any:
-        """Omit the keys of split models unless they are set, because older guests refuse them."""
-        unused = () if self.blocks else ("blocks", "stages")
-        return {key: value for key, value in serialize(self).items() if key not in unused}
 
     @field_validator("metrics")
     @classmethod

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,6 +17,7 @@ from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.config.user_code import called_names
 from coterie.errors import JobError, JoinError
+from coterie.migrations.federations import migrate_terms_job
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_text import printable
 from coterie.runs.signature import Shape, Signature
@@ -33,11 +35,10 @@ _OWNER_KEYS = {
     *("split", "split_column", "split_date_order"),
 }
 _OWNER_CHAT_KEYS = {"validation", "columns", "keep", "ignore", "adapter", "adapter_revision"}
-# Their defaults are left out, so that terms keep the digest that they had in earlier releases.
-_LATER_KEYS = {"download", "scored_by", "split"}
 _FEDERATION_KEYS = {
     *("algorithm", "local_epochs", "local_steps", "proximal_mu", "personal"),
     *("evaluate_every", "share_scores", "label", "masked_norm"),
+    *("download", "scored_by", "split"),
 }
 
 
@@ -69,7 +70,6 @@ class Terms(WireMessage):
         data = job.model_dump(by_alias=True, mode="json", include=_JOB_KEYS)
         data["task"] = _for_guests(data["task"])
         data["federation"] = job.federation.model_dump(mode="json", include=_FEDERATION_KEYS)
-        data["federation"] |= job.federation.model_dump(include=_LATER_KEYS, exclude_defaults=True)
         if job.strategy == "auto":
             del data["strategy"]
         rounds = math.ceil(job.until["rounds"]) if "rounds" in job.until else None
@@ -78,12 +78,13 @@ class Terms(WireMessage):
     @property
     def digest(self) -> str:
         """A hash of everything that needs new consent, which more guests or rounds do not."""
-        return hashlib.sha256(self.to_bytes("cohort_size", "num_rounds", "budget_id")).hexdigest()
+        text = self.model_dump_json(exclude={"cohort_size", "num_rounds", "budget_id"})
+        # The order of keys has no meaning, and may differ in the terms that a guest has stored.
+        return hashlib.sha256(json.dumps(json.loads(text), sort_keys=True).encode()).hexdigest()
 
-    def to_bytes(self, *left_out: str) -> bytes:
-        """Serialise the terms as JSON. An empty `frozen` is omitted to keep older digests valid."""
-        exclude = {*left_out} if self.frozen else {*left_out, "frozen"}
-        return self.model_dump_json(exclude=exclude).encode()
+    def to_bytes(self) -> bytes:
+        """Serialise the terms as JSON."""
+        return self.model_dump_json().encode()
 
     def job_at(self, root: str) -> Job:
         """Return the job for a guest's machine. The model's name stands in for the datasets."""
@@ -91,8 +92,7 @@ class Terms(WireMessage):
             data = {key: value for key, value in self.job.items() if key in _JOB_KEYS}
             model = data["task"]["model"]
             data["task"] = _for_guests(data["task"]) | stand_in_data(data["task"], model)
-            keys = _FEDERATION_KEYS | _LATER_KEYS.intersection(self.job["federation"])
-            settings = {key: self.job["federation"][key] for key in keys}
+            settings = {key: self.job["federation"][key] for key in _FEDERATION_KEYS}
         except (KeyError, TypeError) as error:
             raise JoinError(
                 f"The federation's terms are incomplete: {error}. Do not join it."
@@ -208,7 +208,8 @@ class AgreedTerms(BaseModel, frozen=True):
             raise _refusal(folder, f"its {TERMS_FILE} is damaged") from None
         if agreed.run_id != run_id:
             raise _refusal(folder, "it belongs to a federation with other keys")
-        return agreed
+        terms = agreed.terms.model_copy(update={"job": migrate_terms_job(agreed.terms.job)})
+        return agreed.model_copy(update={"terms": terms})
 
     def write(self, folder: Path) -> None:
         """Store the terms, or raise JobError if the guest, model or algorithm has changed."""

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, FiniteFloat, ValidationError, model_serializer
+from pydantic import BaseModel, ConfigDict, Field, FiniteFloat, ValidationError
 
 from coterie.config.chat_options import TemplateOptions
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -60,12 +60,6 @@ class Signature(_Part):
     # The tensors that a user's model holds outside its state dict.
     unstored_weights: Annotated[dict[Name, Checksum], Field(max_length=MAX_UNSTORED)] = {}
 
-    @model_serializer(mode="wrap")
-    def _without_empty_pins(self, dump: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
-        """Keep the digest of a federation's terms as it was in earlier releases."""
-        pins = ("processor_files", "unstored_weights")
-        return {key: each for key, each in dump(self).items() if each or key not in pins}
-
 
 def checksums_agree(before: Sequence[float], now: Sequence[float]) -> bool:
     """Return whether two tensors differ by no more than rounding."""
@@ -79,7 +73,7 @@ def changed_tensors(before: Mapping[str, Checksum], now: Mapping[str, Checksum])
 
 
 def read_signature(run: Path, task: str = "") -> Signature | None:
-    """Return the last signature that a run logged for a task, or None for older runs."""
+    """Return the last signature that a run logged for a task, or None if it logged none."""
     found = None
     for fields in _signature_events(run / EVENTS_FILE):
         if fields.get("task", "") == task:
