@@ -58,6 +58,7 @@ class NetworkLink:
 
     def open(self, folder: Path, saved: Mapping[str, Any]) -> dict[str, Any]:
         """Start listening. A resumed run uses the same keys and port as before."""
+        # The checkpoint of a simulation has no ID, and its budget must not start afresh.
         budget_id = saved.get("budget_id", UNKNOWN) if saved else secrets.token_hex(8)
         self._terms = self._terms.model_copy(update={"budget_id": budget_id})
         host, _, port = self._listen.rpartition(":")

@@ -36,7 +36,9 @@ from coterie.sync.privacy.ledger import (
 )
 
 LABELS_FILE = f"labels.{LEDGER_FILE}"
-UNKNOWN = ""  # Releases up to 0.16 recorded neither a ledger's data nor its budget ID.
+# The label and budget ID of a ledger without a file of labels. So that a lost file refunds nothing,
+# such a ledger counts for all data that is used beside it.
+UNKNOWN = ""
 
 
 @dataclass

@@ -38,7 +38,7 @@ def base_name(spec: TaskSection | None) -> str | None:
 
 
 def stored_base_files(run: Path) -> Path | None:
-    """Return the folder of a run's copy. The runs of earlier releases have none."""
+    """Return the folder of a run's copy, or None if it has no complete one."""
     folder = run.absolute() / BASE_FILES_FOLDER
     return folder if (folder / CONFIG_FILE).is_file() else None
 

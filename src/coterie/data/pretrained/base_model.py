@@ -26,6 +26,7 @@ from coterie.data.pretrained.private_models import (
 )
 from coterie.data.pretrained.received_models import check_adapter_base, read_origin, received_model
 from coterie.errors import JobError
+from coterie.migrations.folders import formerly_pinned_files
 
 PINNED = re.compile(r"[0-9a-f]{40}|sha256:[0-9a-f]{64}")
 
@@ -118,10 +119,9 @@ def check_unchanged(spec: LanguageModelSpec, root: str | Path) -> None:
 
 def check_weights_digest(folder: Path, revision: str | None) -> None:
     """Raise JobError if a revision is the digest of other weights than those in a folder."""
-    if not is_digest(revision):
+    if not is_digest(revision) or weights_digest(folder) == revision:
         return
-    # Older runs have pinned all safetensors files of the folder.
-    if all(weights_digest(folder, of_all) != revision for of_all in (False, True)):
+    if joined_digest(map(file_digest, formerly_pinned_files(folder))) != revision:
         raise JobError(
             f"The base model has changed. The weights in {folder} are not those with which the run "
             "was started. Restore them, or start a new run without `task.revision`."
@@ -221,9 +221,9 @@ def _continuing(spec: LanguageModelSpec, before: LanguageModelSpec) -> LanguageM
     return spec.model_copy(update={**kept, "data_version": data_version, "lora": lora}).as_stored()
 
 
-def weights_digest(folder: Path, of_all: bool = False) -> str:
+def weights_digest(folder: Path) -> str:
     """Hash the model's own weights, which are all that a joined machine receives."""
-    files = sorted(([] if of_all else weight_files(folder)) or folder.glob("*.safetensors"))
+    files = sorted(weight_files(folder) or folder.glob("*.safetensors"))
     if not files:
         raise JobError(
             f"{folder} has no weights in safetensors format. Save a model there with "

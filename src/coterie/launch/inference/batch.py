@@ -20,6 +20,7 @@ from coterie.errors import JobError
 from coterie.launch.inference.batch_settings import BatchSettings
 from coterie.launch.inference.placement import Placement
 from coterie.machine.network.event_loop import background_loop
+from coterie.migrations.batch_jobs import resumed_identity
 from coterie.runs.folder.find_run import reserve_folder
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.limits import INTERRUPTED
@@ -27,7 +28,7 @@ from coterie.runs.log import events
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import format_duration, printable
 from coterie.runs.recorder import RunRecorder
-from coterie.serving.batch.identity import former_stamps, job_identity, resumed_identity
+from coterie.serving.batch.identity import file_stamps, job_identity
 from coterie.serving.batch.job import BatchJob, Replica, Replicas
 from coterie.serving.batch.messages import Order, Part
 from coterie.serving.batch.same_model import check_same_model
@@ -76,7 +77,7 @@ class Batch:
             identity = job_identity(source, settings.step, settings.model, order) if kept else {}
             is_proven = True
             if resumes and (attempts := [text for _, text, _ in store.attempts()]):
-                stamps = former_stamps(source, settings.step, order)
+                stamps = file_stamps(source, settings.step, order)
                 identity, is_proven = resumed_identity(identity, stamps, attempts)
             store.begin(identity, resumes)
             folder = str(kept.parent) if kept else None  # The usual one may be in memory.
@@ -169,8 +170,8 @@ class Batch:
         if not self.is_proven:
             num_checked = check_same_model(self.spool, self.store, self.replicas)
             tell(
-                "The model's files have another date, and the earlier release has stored no digest "
-                f"of them. {num_checked:,} finished rows were computed again, and they agree."
+                "The model's files have another date, and no digest of them is stored. "
+                f"{num_checked:,} finished rows were computed again, and they agree."
             )
         if num_kept := job.num_done - len(job.errors):
             tell(f"Resuming with {num_kept:,} of {total:,} rows finished.")

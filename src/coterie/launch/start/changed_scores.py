@@ -59,10 +59,11 @@ def comparable_scores(
     still get their score. If the job is then refused, the run gets its record and its weights back.
     """
     stored = earlier = read_scoring(run)
-    if resumed and not stored:  # Earlier releases have recorded only the settings.
+    if resumed and not stored:  # Without a record, only the checkpoint's settings are known.
         meta: Any = read_meta(resumed.checkpoint_folder)[1]
         with suppress(JobError):
             earlier = _inputs_by_task(parse_job({**meta.get("job", {}), "root": job.root}))
+            # Those settings may not pin the teacher.
             earlier.get("inputs", {}).pop("the teacher's revision", None)
     scoring = _inputs_by_task(job)
     since_s = stored.get("since_s", 0.0)

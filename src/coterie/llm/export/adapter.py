@@ -24,7 +24,7 @@ Rename = Callable[[str], str]
 def renaming(text_only: Any, named: Any) -> Rename:
     """Return the function that gives a layer or tensor of one class its name in the other.
 
-    Runs before 0.8 have trained the text-only class of a model that also has encoders.
+    Runs with `model_version` 1 train the text-only class of a model that also has encoders.
     """
     if type(text_only) is type(named):
         return lambda name: name

@@ -40,7 +40,7 @@ def check_base(spec: LanguageModelSpec, root: str | Path, is_resumed: bool = Fal
     config = ModelSource.without_weights(spec, root).config
     if (quantization := quantization_of(config)) is None:
         return
-    # Runs before 0.8 have converted FP8 and MXFP4 to floating point, and trained all of it.
+    # A resumed run may have `model_version` 1, which trains FP8 and MXFP4 in floating point.
     if not is_resumed or quantization.method not in (FP8, MXFP4):
         check_trainable(spec.model, quantization, trains_all=spec.lora is None)
     check_bits(spec.model, quantization, spec.bits)

@@ -90,7 +90,7 @@ class JobRuns:
         """Return the job with the files by which its run will be found."""
         before = _read_job(resumed / "job.yaml") if resumed else None
         files = before.job_files if before else []
-        if before and not files:  # Runs of earlier releases do not name their file.
+        if before and not files:  # A run that did not start from a job file names none.
             others = (JobRuns(job, path, self.runs) for path, job in self._namesakes.items())
             files = [each._name for each in others if each._is_own(before) and not each._is_in_run]
         if self._is_in_run:

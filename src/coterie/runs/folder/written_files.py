@@ -27,13 +27,13 @@ import psutil
 from coterie.config.run_names import BASE_FILES_FOLDER
 from coterie.machine.files.atomic_file import replace_file
 from coterie.machine.files.own_status import own_lstat
+from coterie.migrations.folders import FORMER_RECORD_FOLDERS
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, OWN_FILES
 
 RECORDS_FOLDER = "script-files"  # in the run folder
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
 CHANGES_FILE = "changes"  # beside the records; it grows by a byte with each change of a rank
 SAVING_FILE = "saving"  # beside the records; see `scripts/saving.py`
-FORMER_FOLDERS = ("copied", "moves")  # which earlier releases have left beside the records
 SET_ASIDE = "set-aside"
 FILE_TIME_ERROR_NS = 20 * 10**6  # File times lag behind the clock.
 WORKSPACE_VARIABLE = "COTERIE_VISIT"  # names the folder with the state of a queued job's workspace
@@ -159,7 +159,7 @@ def identity_of(project: Path, records: Path) -> str:
 def remove_records(run_folder: Path) -> None:
     """Delete the records of a run. The files that were set aside stay."""
     if not (folder := run_folder / RECORDS_FOLDER).is_symlink():
-        for name in ("written", "exchanged", "filled", "taken", "incoming", *FORMER_FOLDERS):
+        for name in ("written", "exchanged", "filled", "taken", "incoming", *FORMER_RECORD_FOLDERS):
             shutil.rmtree(folder / name, ignore_errors=True)
         with suppress(OSError):
             for name in ("id", CHANGES_FILE, SAVING_FILE):

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import json
-from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -49,31 +47,10 @@ def job_identity(source: Source, step: str, model: str, order: Order) -> dict[st
     }
 
 
-def former_stamps(source: Source, step: str, order: Order) -> list[Any]:
-    """Return what releases up to 0.22 have stored in place of the digest of a model's files."""
+def file_stamps(source: Source, step: str, order: Order) -> list[Any]:
+    """Return the sizes and times of a model's files, and those of the job's tokenizer."""
     tokenizer = _named_files(source, _tokenizer(source, order))
     return [weights_stamp(source, step), [*map(_stamp, tokenizer)]]
-
-
-def resumed_identity(
-    identity: dict[str, Any], stamps: list[Any], attempts: Sequence[str]
-) -> tuple[dict[str, Any], bool]:
-    """Return the identity under which a job's rows are stored, and whether it proves its model.
-
-    An attempt of an earlier release proves nothing if only the sizes of the files still agree.
-
-    >>> earlier = json.dumps({FILES: [[["net", 8, 100]], []]})
-    >>> resumed_identity({FILES: "sha256:0"}, [[["net", 8, 200]], []], [earlier])
-    ({"the model's files": [[['net', 8, 100]], []]}, False)
-    """
-    options = [identity, identity | {FILES: stamps}]
-    for files in (json.loads(each).get(FILES) for each in attempts):
-        if isinstance(files, list) and _sizes(files) == _sizes(stamps):
-            options.append(identity | {FILES: files})
-    stored = (each for each in options if json.dumps(each, default=str) in attempts)
-    # Without a match, the last option lets the error name only what else has changed.
-    found = next(stored, options[-1] if options[2:] else identity)
-    return found, found in options[:2]
 
 
 def weights_stamp(source: Source, step: str) -> list[Any]:
@@ -120,7 +97,3 @@ def _digest(path: Path) -> bytes:
 
 def _stamp(path: Path) -> list[Any]:
     return [path.name, (status := path.stat()).st_size, status.st_mtime_ns]
-
-
-def _sizes(stamps: list[Any]) -> list[Any]:
-    return [[stamp[:2] for stamp in group] for group in stamps]

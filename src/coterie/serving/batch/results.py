@@ -73,7 +73,7 @@ class Results:
 
     @property
     def _id_hides_field(self) -> bool:
-        """Whether the ID takes the place of a field that earlier releases did not write."""
+        """Whether the ID has the name of a field beside the model's outputs, and replaces it."""
         added = [FINISH_REASON] if self.model.is_language_model else self.model.task_fields
         return self.id_column in added and self.id_column not in self.model.outputs
 

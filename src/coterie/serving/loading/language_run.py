@@ -91,7 +91,7 @@ def check_trained(source: Source, model: nn.Module, weights: Mapping[str, Any]) 
         parameters = adapter_weights(model)
         state = model.state_dict()
         expected = {name: state[name] for name in state if name in parameters or name in weights}
-        # Before 0.8, a run of all weights has also stored the matrices that bitsandbytes froze.
+        # With `model_version` 1, a run also stores the matrices that bitsandbytes has frozen.
         for name, packed in packed_weights(weights, stored_quantization(model)).items():
             expected.pop(name, None)
             weights = {n: each for n, each in weights.items() if n not in packed.parts.values()}

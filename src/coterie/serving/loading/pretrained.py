@@ -115,7 +115,7 @@ def language_source(folder: Path) -> ModelSource | None:
 
 
 def fitting_version(adapter: Path, base: ModelSource) -> int | None:
-    """Return 1 if an adapter fits only the text-only class, which releases before 0.8 trained."""
+    """Return 1 if an adapter fits only the text-only class, which `model_version` 1 trains."""
     layers = adapted_layers(adapter)
     for version in (None, 1):
         try:

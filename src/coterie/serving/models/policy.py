@@ -311,7 +311,7 @@ def _needs_mask_input(task: ReinforcementTask, metrics: Collection[str]) -> bool
         return False
     if MASKED in metrics or is_array_native(source):
         return MASKED in metrics
-    # Earlier runs have not recorded the metric.
+    # Without the metric, only the environment can tell.
     return declares_masks(source) or (
         task.space_version < 3 and sample_steps(source, players).has_masks
     )

@@ -106,7 +106,7 @@ def _divisor_of(parts: Sequence[Part]) -> Tensor:
 
 
 def _keep_stored_scale(module: Scaled, state: dict[str, Tensor], prefix: str, *_: object) -> None:
-    """Supply the divisor of `space_version` 1 when older weights without one are loaded."""
+    """Supply the divisor of `space_version` 1 when weights without one are loaded."""
     divisor = torch.full_like(module.divisor, MAX_PIXEL if module.reads_bytes else 1)
     state.setdefault(f"{prefix}divisor", divisor)
 
