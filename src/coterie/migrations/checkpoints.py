@@ -62,7 +62,7 @@ def migrate_script_schedules(state: State) -> dict[str, Any]:
 
 def migrate_script_loop(state: State) -> dict[str, Any]:
     """Complete the state of a script's loop. An empty entry restores nothing."""
-    empty = {"epoch_values": {}, "loop_starts": {}, "step": {}, "edits": {}, "numbers": {}}
+    empty: State = {"epoch_values": {}, "loop_starts": {}, "step": {}, "edits": {}, "numbers": {}}
     return {**empty, "counters": [], "results": [], **state}
 
 
