@@ -53,7 +53,7 @@ EVENTS: list[Event] = [
     {"kind": "outcome", "decision": 1, "predicted_round_s": 0.5, "achieved_round_s": 0.6},
     {"kind": "fault", "member": "pi", "action": "kill"},
     agent("pi", "lost"),
-    {"kind": "progress", "samples": 2000, "loss": 0.25, "per_s": 900.0, "ideal_per_s": 1000.0},
+    {"kind": "progress", "epochs": 2.0, "loss": 0.25, "per_s": 900.0, "ideal_per_s": 1000.0},
     {"kind": "scores", "metrics": {"accuracy": 0.81, "recall": 0.7}},
     {"kind": "checkpoint", "step": 40, "num_bytes": 1_000_000, "seconds": 0.1},
     {"kind": "stopped", "reason": "accuracy reached 0.9", "ok": True},

@@ -32,7 +32,7 @@ OPTIMIZER = {"step": torch.tensor(7.0), "exp_avg": torch.ones(4, 3), "count": 3,
 
 def two_shards(run: Path) -> ShardedState:
     state = ShardedState.create(run)
-    state.trainer = {"param_group": {"betas": (0.9, 0.99)}}
+    state.trainer = {"param_group": {"betas": (0.9, 0.99)}, "other_param_groups": []}
     for number, (name, weight) in enumerate(WEIGHTS.items()):
         state.add_weight(number // 2, name, weight)
     for key, value in OPTIMIZER.items():
@@ -59,7 +59,7 @@ def test_a_state_is_restored_even_after_its_checkpoint_was_pruned(tmp_path):
     torch.testing.assert_close(read_all(state.weights), WEIGHTS)
     torch.testing.assert_close(state.weights.read("b", slice(1, 9)), WEIGHTS["b"][1:])
     torch.testing.assert_close(optimizer_state(state, "b"), OPTIMIZER)
-    assert state.trainer == {"param_group": {"betas": (0.9, 0.99)}}
+    assert state.trainer == {"param_group": {"betas": (0.9, 0.99)}, "other_param_groups": []}
 
 
 def test_a_run_that_needs_whole_files_does_not_resume_without_them(tmp_path):
