@@ -28,7 +28,6 @@ from coterie.errors import (
     Unavailable,
     UserCodeError,
 )
-from coterie.former_modules import add_former_modules
 
 if TYPE_CHECKING:
     from coterie.api.finetune import finetune
@@ -127,7 +126,6 @@ __all__ = [
     "train",
 ]
 
-add_former_modules()
 set_up_debug_log()
 
 try:

@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-from coterie.former_modules import MODULES as FORMER_MODULES
 from tests.support.source_tree import MODULES, ROOT, SRC, dotted, imports, nodes, tree
 
 MAX_FUNCTION_LINES = 80
@@ -272,13 +271,6 @@ def test_no_package_is_pinned_twice():
     text = "".join(path.read_text() for path in ROOT.glob("constraints*.txt"))
     names = [line.partition("==")[0].lower() for line in text.splitlines() if "==" in line]
     assert [name for name in set(names) if names.count(name) > 1] == []
-
-
-@every_module
-def test_former_modules_are_not_imported(path: Path) -> None:
-    former = {f"coterie.{name}" for name in FORMER_MODULES}
-    modules = {node.module for node in nodes(tree(path)) if isinstance(node, ast.ImportFrom)}
-    assert modules & former == set()
 
 
 def test_no_test_module_is_imported() -> None:

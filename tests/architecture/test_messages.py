@@ -39,7 +39,7 @@ FILE_NAME = re.compile(r".*\.(yaml|json|jsonl|py|log|key|safetensors|csv)")
 def messages() -> list[tuple[str, str]]:
     """Every string with several words that users may see, with its place."""
     found = []
-    for path in sorted({*SOURCES.rglob("*.py")} - {SOURCES / "former_modules.py"}):
+    for path in sorted(SOURCES.rglob("*.py")):
         name = path.relative_to(SOURCES).as_posix()
         # Docstrings in these packages become help texts and the comments of job templates.
         has_help = name.startswith(("cli/", "config/"))

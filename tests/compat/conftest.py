@@ -8,8 +8,9 @@ sharded checkpoints, fitted preprocessing and the state of scripts. `version_4/`
 distillation runs, typed tables and real ranks. `version_5/` adds the pool's queue, a sweep, chained
 adapters and Keras. `version_5_queue_2/` adds workspaces, a chain of jobs, forecasts, ratings and an
 unfinished batch job. `version_5_modules/` adds timed rounds, combined forecasts, the files of a
-base model, and a job with former module paths. These folders are never changed. When the format
-changes, a migration that was tested on them has to open them.
+base model, and a job with former module paths. `version_5_names/` adds jobs with former recipes,
+arguments and classes. The stored runs are never changed. When the format changes, a migration that
+was tested on them has to open them.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ from coterie.errors import JobError
 from coterie.launch.start import choose_trainer
 from coterie.launch.start.changed_scores import _inputs_by_task
 from coterie.launch.start.early_imports import workload_of
+from coterie.migrations.jobs import migrate_meta
 
 RECORDED = json.loads(Path(__file__).with_name("kind_answers.json").read_text("utf-8"))
 DATASETS = {"model": "m:net", "train": "m:train", "test": "m:test"}
@@ -97,7 +98,8 @@ def test_a_kind_gives_its_recorded_answers(name, tmp_path):
 
 def pinned(task, stored, monkeypatch):
     """Return a task as it runs: anew if `stored` is None, or else from a checkpoint with it."""
-    monkeypatch.setattr(choose_trainer, "read_meta", lambda _: (None, {"job": {"task": stored}}))
+    meta = migrate_meta({"job": {"task": stored}})
+    monkeypatch.setattr(choose_trainer, "read_meta", lambda _: (None, meta))
     folder = None if stored is None else Path("step-1")
     return choose_trainer.pin_versions(job_of(task), folder).task
 

@@ -54,15 +54,6 @@ def test_any_text_gives_a_valid_name_with_room_for_a_number(text):
     assert is_run_name(script_run_name(text))
 
 
-def test_a_job_of_an_earlier_release_keeps_its_name_and_its_file(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    values = job_values("model", "房价.csv")
-    path = write_numbered_job(values, ())
-    path.write_text(path.read_text("utf-8").replace("房价.csv", r'"\u623F\u4EF7.csv"'))
-    assert [job_name(Path(file)) for file in ("房价.csv", "销量.csv")] == ["model", "销量"]
-    assert write_numbered_job(values, ()) == path
-
-
 def test_different_runs_get_different_valid_names_in_kubernetes():
     names = {to_name(name) for name in NAMES}
     assert len(names) == len(NAMES)

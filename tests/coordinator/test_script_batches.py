@@ -7,6 +7,7 @@ from coterie.coordinator.rounds.script_shares import script_shares
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.user_scripts import restore_division
+from coterie.migrations.jobs import migrate_meta
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.transport.control import messages
 from tests.support.coordinator_harness import SCRIPT_JOB, make_job
@@ -34,7 +35,7 @@ def test_every_position_is_trained_once_despite_a_failure(harness):
 
 @pytest.mark.parametrize(("stored", "order"), [({}, "shuffled"), ({"order": "loader"}, "loader")])
 def test_a_resumed_run_keeps_its_order(stored, order):
-    resume = ResumeState(meta={"job": {"script": stored}, "round": 1}, files={})
+    resume = ResumeState(meta=migrate_meta({"job": {"script": stored}, "round": 1}), files={})
     assert Run(make_job(**JOB), 2, resume).make_welcome().job["script"]["order"] == order
 
 

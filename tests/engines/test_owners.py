@@ -192,12 +192,12 @@ def plain(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("place", "road"), [(OWNED, ""), ("auto", 'road="star"')])
-def test_single_local_steps_equal_gradients_for_trunk_and_heads(place: Any, road: str) -> None:
+@pytest.mark.parametrize(("place", "argument"), [(OWNED, ""), ("auto", 'transport="server"')])
+def test_single_local_steps_equal_gradients_for_trunk_and_heads(place: Any, argument: str) -> None:
     """Although a member's batch has only its own tasks, and owners average their heads."""
-    walks = f'chain(Every(1), Only("trunk.*"), Reduce({road}), Outer(1.0))'
+    walks = f'chain(Every(1), Only("trunk.*"), Reduce({argument}), Outer(1.0))'
     found = [vectors(played(place, s, optimizer=plain))[0] for s in (PRIVATE, walks)]
-    within = 1e-5 if road else 1e-12  # what a server combines is of float32
+    within = 1e-5 if argument else 1e-12  # what a server combines is of float32
     assert torch.allclose(*found, rtol=0, atol=within)
 
 
@@ -244,8 +244,8 @@ def test_committed_work_outlives_its_owner_and_others_learn_the_rest(
 
 
 STRATEGIES = {
-    "star": 'chain(Only("trunk.*"), Reduce(road="star"))',
-    "quorum": 'chain(Only("trunk.*"), Reduce(road="star", quorum=2))',
+    "star": 'chain(Only("trunk.*"), Reduce(transport="server"))',
+    "quorum": 'chain(Only("trunk.*"), Reduce(transport="server", quorum=2))',
     "walks": WALKS,
     "packed": 'chain(Every(3), Only("trunk.*"), ErrorFeedback(Int8()), Reduce(), Outer(0.7, 0.9))',
     "paced": 'chain(DyLU(4), Only("trunk.*"), Reduce(), Outer(1.0))',

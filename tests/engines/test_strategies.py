@@ -59,10 +59,10 @@ WRITTEN = [
     "chain(Every(2), Reduce(Krum(0)), Outer(1.0))",
     "chain(Every(2, fragments=2), Reduce(), Outer(1.0))",
     "chain(Every(3, overlap=1), ErrorFeedback(Int8()), Reduce(), Outer(1.0))",
-    "chain(Every(2), ErrorFeedback(Int8()), Reduce(road='star'), Outer(1.0))",
+    "chain(Every(2), ErrorFeedback(Int8()), Reduce(transport='server'), Outer(1.0))",
     "chain(Every(2), Clip(1.0), Noise(0.01), Reduce(weighted=False), Outer(1.0))",
     "gossip(2, 'complete')",
-    "tiers(2, 2)",
+    "hierarchical(2, 2)",
 ]
 STRATEGIES = [*NAMED.values(), *WRITTEN]
 SURVIVORS = [s for s in STRATEGIES if parse(s).min_members == 1]
@@ -171,7 +171,7 @@ def test_nothing_is_lost_or_repeated_while_one_healthy_member_lives(
     assert run.outcome.checkpoints[-1].meta["round"] == run.run.progress.ledger.committed
 
 
-@pytest.mark.parametrize("strategy", ["kin(2)", "robust(2)"])
+@pytest.mark.parametrize("strategy", ["affinity-mean(2)", "trimmed-mean(2)"])
 def test_too_few_members_for_the_strategy_end_the_run_with_a_reason(
     played: Play, strategy: str
 ) -> None:

@@ -41,7 +41,7 @@ def write_run(**keys):
     task = LanguageModelSpec(
         **{"model": "base", "train": "-", "lora": 2, "model_version": 2, **keys}
     )
-    model = load_base(stored := task.as_stored(), ".")
+    model = load_base(stored := task.with_plain_targets(), ".")
     model = with_adapter(model, stored.lora) if task.lora else model
     RUN.mkdir(parents=True)
     job = {"name": "tuned", "optimizer": "torch.optim:SGD", "batch": 1, "until": {"steps": 1}}

@@ -53,7 +53,7 @@ def test_every_export_gives_the_outputs_of_the_run(architecture, lora, monkeypat
 def test_a_quantised_run_keeps_the_base_that_it_was_trained_on(architecture, bits):
     pytest.importorskip("bitsandbytes")
     write_run(architecture, 2, bits)
-    loaded, task = coterie.load(RUN), spec(lora=2).as_stored()
+    loaded, task = coterie.load(RUN), spec(lora=2, model_version=1).with_plain_targets()
     source, whole = ModelSource.of(task, "."), Shard(0, loaded.config.num_hidden_layers, True)
     shard = build_shard(source, whole, open_weights(source), ShardOptions(bits, task.lora))
     for name, weight in shard.trained_parameters().items():

@@ -10,7 +10,6 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from coterie.shards.size import model_size
 from safetensors.torch import load_file, save_file
 
 from coterie.agents.files.models import ModelReceiver
@@ -20,6 +19,7 @@ from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import CoterieError
 from coterie.llm.generation.cache_layout import CacheLayout
 from coterie.llm.generation.choose_runner import Choice
+from coterie.llm.models.size import model_size
 from coterie.serving.loading.source import Source
 from coterie.serving.replicas.keeper import send_weights
 from coterie.serving.replicas.replica import Replica

@@ -318,7 +318,7 @@ def test_deciding_loads_neither_torch_nor_ray_nor_numpy():
     ("strategy", "needed"),
     [
         ("chain(Every(8), Reduce(Krum(1)), Outer(1.0))", 5),
-        ("robust(8, 2)", 5),
+        ("trimmed-mean(8, 2)", 5),
         ('pipeline(8, ("1", "2", "3"))', 4),
     ],
 )

@@ -35,7 +35,7 @@ def test_shares_are_equal_where_no_speeds_are_given() -> None:
         ("parameter-server(2)", refusal("deterministic/quorum")),
         ("dylu(2)", refusal("deterministic/dynamic")),
         ("streaming-diloco(4, 2, 1)", refusal("deterministic/overlap")),
-        ("private(2, 1.0, 0.01)", refusal("deterministic/noise")),
+        ("dp-fedavg(2, 1.0, 0.01)", refusal("deterministic/noise")),
     ],
 )
 def test_strategies_that_cannot_be_repeated_are_refused(strategy: str, message: str) -> None:

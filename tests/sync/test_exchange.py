@@ -50,9 +50,6 @@ def test_reduce_rejects_what_is_no_aggregation_rule(rule: object) -> None:
         ({"weighted": 1}, "`weighted` must be True, False"),
         ({"weighted": "samples"}, "`weighted` must be True, False"),
         ({"transport": "sea"}, '`transport` must be "peer-to-peer" or "server"'),
-        ({"road": "sea"}, '`transport` must be "peer-to-peer" or "server"'),
-        ({"transport": "server", "road": "ring"}, "both its current and its former name"),
-        ({"rule": Median(), "law": Krum()}, "both its current and its former name"),
         ({"quorum": 2}, "needs a parameter server"),
         ({"quorum": -1, "transport": "server"}, "quorum in .* must be a positive integer"),
         ({"quorum": 1.0, "transport": "server"}, "quorum in .* must be a positive integer"),
@@ -61,14 +58,6 @@ def test_reduce_rejects_what_is_no_aggregation_rule(rule: object) -> None:
 def test_reduce_rejects_invalid_arguments(arguments: dict[str, object], message: str) -> None:
     with pytest.raises(StrategyError, match=message):
         Reduce(**arguments)  # type: ignore[arg-type]
-
-
-def test_former_argument_names_are_accepted() -> None:
-    reduce = Reduce(law=Median(), road="star")
-    assert reduce == Reduce(Median(), transport="server")
-    assert reduce.law == reduce.rule == Median()
-    assert Reduce(road="ring") == Reduce()
-    assert repr(reduce) == "Reduce(Median(), transport='server')"
 
 
 def test_min_members_follow_from_the_rule_and_the_quorum() -> None:

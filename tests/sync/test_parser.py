@@ -35,7 +35,7 @@ NESTEROV = Outer(0.7, 0.9, nesterov=True)
         ("diloco-int8(32)", chain(Every(32), ErrorFeedback(Int8()), Reduce(), NESTEROV)),
         ("power-sgd(4)", chain(ErrorFeedback(PowerSGD(4)), Reduce())),
         ("gossip(4, 'ring')", chain(Every(4), Gossip("ring"), Outer(1.0))),
-        ("robust(4, trim=2)", chain(Every(4), Reduce(TrimmedMean(2)), Outer(1.0))),
+        ("trimmed-mean(4, trim=2)", chain(Every(4), Reduce(TrimmedMean(2)), Outer(1.0))),
         (
             "chain(Every(4), Islands((('a', 'b'), ('c',))), Reduce(), Outer(1.0))",
             chain(Every(4), Islands((("a", "b"), ("c",))), Reduce(), Outer(1.0)),

@@ -54,19 +54,6 @@ def test_recipes_differ() -> None:
     assert len({written(name) for name in RECIPE_NAMES}) == len(RECIPE_NAMES)
 
 
-@pytest.mark.parametrize(
-    ("former", "present"),
-    [
-        ("kin(8)", "affinity-mean(8)"),
-        ("private(8, 1.0, 1.1)", "dp-fedavg(8, 1.0, 1.1)"),
-        ("robust(8, trim=2)", "trimmed-mean(8, trim=2)"),
-        ("tiers(8, islands=2)", "hierarchical(8, islands=2)"),
-    ],
-)
-def test_former_names_are_accepted(former: str, present: str) -> None:
-    assert parse(former) == parse(present)
-
-
 def test_transforms_have_their_class_names() -> None:
     used = {
         type(transform).__name__ for name in RECIPE_NAMES for transform in written(name).transforms

@@ -19,7 +19,6 @@ from coterie.launch.display.output import write_lines
 from coterie.monitor.error_lines import print_error, printable_lines
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER as DEFAULT_RUNS_FOLDER
 from coterie.runs.folder.find_run import EVENTS_FILE as EVENTS_FILE
-from coterie.runs.folder.find_run import current_name
 from coterie.runs.folder.find_run import find_run as find_run_folder
 from coterie.runs.folder.find_run import runs_in as runs_in
 
@@ -173,7 +172,7 @@ def find_run(run: str, runs: Path) -> Path:
 
         found = resolve(Queue(), run, runs)
         run = str(found if isinstance(found, Path) else found[0].submission.run_path)
-    return find_run_folder(current_name(run, runs), runs)
+    return find_run_folder(run, runs)
 
 
 def latest_run(runs: Path) -> Path:

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import hashlib
 import math
+import sys
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -26,9 +28,7 @@ from coterie.config.fields import (
     omitted_if_none,
     with_short_form,
 )
-from coterie.config.former_jobs import current_path, hash_federated_ids
 from coterie.config.knowledge import KnowledgeSettings, check_separate, check_zero_priority
-from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.config.privacy import Privacy, check_privacy
 from coterie.config.reinforcement_specs import with_learning_defaults
@@ -49,9 +49,15 @@ from coterie.config.task_specs import (
 )
 from coterie.config.trackers import TrackerNames
 from coterie.config.validation import validate
-from coterie.config.yaml_io import read_mapping, write_yaml
+from coterie.config.yaml_io import read_mapping, read_yaml, write_yaml
 from coterie.errors import JobError
 from coterie.machine.network.addresses import parse_listen_address
+from coterie.migrations.jobs import (
+    find_former_name,
+    hash_federated_ids,
+    migrate_job,
+    migrate_trained_job,
+)
 
 __all__ = [
     "Agents",
@@ -562,19 +568,46 @@ def load_job(path: str | Path, overrides: Sequence[str] = ()) -> Job:
     path = Path(path)
     if path.suffix == ".py":
         raise JobError(f"{path} is a script, not a job file. Start it with: coterie run {path}")
-    data = read_mapping(current_path(path), "job")
-    data = with_overrides(data, overrides)
-    hash_federated_ids(data)
-    data["root"] = str((path.parent / str(data.get("root") or ".")).resolve())
-    return parse_job(data, " with --set ".join((str(path), *overrides)))
+    return _job_in_file(read_job_values(path), path, overrides)
 
 
 def load_run_job(run_folder: Path) -> Job:
-    """Read the job that a run has stored, with the defaults of the release that trained it."""
-    job = load_job(run_folder / "job.yaml")
-    if isinstance(job.task, LanguageModelSpec):
-        return job.model_copy(update={"task": job.task.as_stored()})
-    return job
+    """Read the job that a run has stored, with the versions of the rules that trained it."""
+    path = run_folder / "job.yaml"
+    return _job_in_file(migrate_trained_job(read_mapping(path, "job")), path, ())
+
+
+def read_job_values(path: Path) -> dict[str, Any]:
+    """Read a job file without validating it. A run's own copy is migrated, and a user's is not."""
+    values = read_mapping(path, "job")
+    return migrate_job(values) if is_job_of_run(path) else values
+
+
+def is_job_of_run(path: Path) -> bool:
+    """Return whether a job file is the copy that a run keeps in its folder."""
+    return path.name == "job.yaml" and (path.parent / "events.jsonl").is_file()
+
+
+def _job_in_file(values: dict[str, Any], path: Path, overrides: Sequence[str]) -> Job:
+    values, hashed_columns = hash_federated_ids(with_overrides(values, overrides))
+    for column in hashed_columns:
+        _warn_of_hashed_ids(column)
+    values["root"] = str((path.parent / str(values.get("root") or ".")).resolve())
+    return parse_job(values, " with --set ".join((str(path), *overrides)))
+
+
+@cache  # A command reads its job file several times.
+def _warn_of_hashed_ids(column: str) -> None:
+    print(
+        f"warning: The IDs of {column!r} are hashed, so that guests do not receive them. Remove "
+        "`factors` and `categories` from that column.",
+        file=sys.stderr,
+    )
+
+
+def parse_queued_job(text: str, name: str) -> Job:
+    """Return the job whose text a queue has stored under this name."""
+    return parse_job(migrate_job(read_yaml(text, name)))
 
 
 def parse_job(data: Mapping[str, Any], source: str = "job") -> Job:
@@ -584,6 +617,11 @@ def parse_job(data: Mapping[str, Any], source: str = "job") -> Job:
     Traceback (most recent call last):
     coterie.errors.JobError: job: Unknown key 'bach' in the job. Did you mean 'batch'?
     """
+    if found := find_former_name(data):
+        raise JobError(
+            f"{source}: `{found.place}` has the former name `{found.former}`. Replace it with "
+            f"`{found.current}`."
+        )
     return validate(Job, data, source, "the job", "Correct it, or override it with --set")
 
 
@@ -592,7 +630,6 @@ def dump_job(job: Job) -> str:
 
     >>> job = Job(name="first", task=TaskSpec(model="m:net", train="m:train", test="m:test"),
     ...           optimizer="torch.optim:SGD", batch=64, until={"epochs": 3})
-    >>> from coterie.config.yaml_io import read_yaml
     >>> parse_job(read_yaml(dump_job(job), "job.yaml")) == job
     True
     """

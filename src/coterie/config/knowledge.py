@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal
 
-from pydantic import ConfigDict, Field, field_validator, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from coterie.config.fields import CallableRef, JobSection, Positive
 from coterie.config.reinforcement_specs import ALGORITHMS, ReinforcementSpec
 from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec, SeparateTask
 from coterie.errors import JobError
-from coterie.former_names import JOB_KEYS, with_current_keys
 
 AUTO_EVERY_STEPS = 10
 # Without a `method`, these keys configure the exchange of parameters.
@@ -32,22 +31,12 @@ TransferMethodName = Literal[
 StrengthByPattern = Annotated[dict[str, Annotated[float, Field(strict=True)]], Field(min_length=1)]
 
 
-def _add_former_keys(schema: dict[str, Any]) -> None:
-    """List the former keys in the JSON schema, so that editors accept older job files."""
-    keys = schema["properties"]
-    for former, current in JOB_KEYS["knowledge"].items():
-        about = {"title": former.title(), "description": f"The former name of `{current}`."}
-        keys[former] = {**keys[current], **about, "deprecated": True}
-
-
 class KnowledgeSettings(JobSection):
     """What knowledge updates contain, who exchanges them, how often, and which are accepted.
 
     >>> KnowledgeSettings().transfer_methods, KnowledgeSettings(every=5).every_steps
     (('parameters',), 5)
     """
-
-    model_config = ConfigDict(json_schema_extra=_add_former_keys)
 
     method: (
         Literal["auto", TransferMethodName]
@@ -131,17 +120,12 @@ class KnowledgeSettings(JobSection):
             return (tuple(students),) if self.groups == "all" else ()
         return tuple(tuple(n for n, task in students.items() if task in g) for g in self.groups)
 
-    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """Return a copy with changed keys, which may have their former names."""
-        update = with_current_keys(update or {}, JOB_KEYS["knowledge"])
-        return super().model_copy(update=update, deep=deep)
-
     @model_validator(mode="before")
     @classmethod
-    def _rename_keys(cls, found: object) -> object:
+    def _fill_defaults(cls, found: object) -> object:
         if not isinstance(found, Mapping):
             return found
-        keys = with_current_keys(found, JOB_KEYS["knowledge"])
+        keys = dict(found)
         if keys.get("share") == "auto":  # as in a stored job, which lists all the defaults
             is_named = any(keys[k] != cls.model_fields[k].default for k in UPDATE_KEYS & {*keys})
             return {**keys, "share": "trunk"} if is_named else keys

@@ -193,13 +193,12 @@ class LanguageModelSpec(TaskSection):
         """The bits in which the model computes, unless each device chooses them."""
         return None if self.precision == "auto" else 32 if self.precision == "float32" else 16
 
-    def as_stored(self) -> LanguageModelSpec:
-        """Complete a section that a run has stored. Runs before 0.8 state no version or targets."""
-        version = self.model_version or 1
-        lora = self.lora
-        if lora and not lora.targets and version == 1:
-            lora = lora.model_copy(update={"targets": lora.modules or "all-linear"})
-        return self.model_copy(update={"model_version": version, "lora": lora})
+    def with_plain_targets(self) -> LanguageModelSpec:
+        """Fill in the LoRA targets of `model_version: 1`, which do not depend on the model."""
+        if self.model_version != 1 or self.lora is None or self.lora.targets:
+            return self
+        lora = self.lora.model_copy(update={"targets": self.lora.modules or "all-linear"})
+        return self.model_copy(update={"lora": lora})
 
     def with_prompts(self, resumed: LanguageModelSpec | None, today: date) -> LanguageModelSpec:
         """Fix the template's date for a new run, or take the date and options of a resumed one."""

@@ -8,7 +8,6 @@ from typing import Any
 from coterie.config.validation import quoted_value
 from coterie.config.yaml_io import read_yaml
 from coterie.errors import JobError
-from coterie.former_names import other_name
 
 SHORT_FORMS = {
     "agents": "local",
@@ -53,8 +52,6 @@ def _with_override(data: dict[str, Any], override: str, option: str) -> dict[str
                 "has no keys. Set it as a whole."
             )
         section[key] = section = dict(inner)
-    if synonym := other_name(keys):
-        section.pop(synonym, None)
     section[keys[-1]] = read_yaml(value, f"{option} {override}")
     return changed
 

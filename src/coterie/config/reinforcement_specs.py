@@ -6,14 +6,13 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final, Literal, Self
 
-from pydantic import ValidationInfo, field_validator, model_validator
+from pydantic import field_validator, model_validator
 
 from coterie.config.fields import CallableRef, with_short_form
 from coterie.config.task_section import TaskSection
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import quoted_value
 from coterie.errors import JobError
-from coterie.former_names import JOB_KEYS, with_current_keys
 
 ALGORITHMS = {  # short names for module:class
     "ppo": "coterie.tasks.reinforcement:PPO",
@@ -58,13 +57,6 @@ class AlgorithmRef(CallableRef):
         if isinstance(section, Mapping) and isinstance(name := section.get("call"), str):
             return {**section, "call": _full_name(name)}
         return section
-
-    @field_validator("kwargs")
-    @classmethod
-    def _rename_settings(cls, kwargs: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
-        if info.data.get("call") not in ALGORITHMS.values():
-            return kwargs  # The user's own callable decides what its arguments are called.
-        return with_current_keys(kwargs, JOB_KEYS["task.algorithm.with"])
 
 
 def _full_name(call: str) -> str:
@@ -139,10 +131,6 @@ class ReinforcementSpec(TaskSection):
         found = self.environment
         return found if isinstance(found, str) else found.call
 
-    def as_stored(self) -> ReinforcementSpec:
-        """Return the spec of an existing run. A run without `space_version` was trained with 1."""
-        return self.model_copy(update={"space_version": self.space_version or 1})
-
     @property
     def scores(self) -> tuple[str, ...]:
         """The metrics that `until` can use. `success` exists only if the environment reports it."""
@@ -155,7 +143,7 @@ class ReinforcementSpec(TaskSection):
         asked = self.space_version or self.algorithm.kwargs.get("space_version")
         version = asked or SPACE_VERSION
         if stored:
-            version = stored.get("space_version") or 1
+            version = stored.get("space_version", version)
         if asked not in (None, version):
             raise JobError(
                 f"This run was trained with space_version {version} and cannot be resumed with "

@@ -33,7 +33,9 @@ def run_name_like(text: str) -> str:
 
 
 def script_run_name(stem: str) -> str:
-    """Return the name of a script's runs. It stays in ASCII if earlier releases accepted that.
+    """Return the name of a script's runs, which is in ASCII if that gives a valid name.
+
+    `--resume` finds a script's run by this name, so the rule must not change.
 
     >>> script_run_name("train.v2"), script_run_name("训练")
     ('train-v2', '训练')

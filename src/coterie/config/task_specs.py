@@ -166,8 +166,9 @@ class ContrastiveSpec(DatasetTaskSection):
     kind: Literal["contrastive"] = "contrastive"
     """Selects a contrastive learning task."""
     views: CallableRef | None = None
-    """A function that returns a randomly augmented view of a batch. The default depends on the
-    shape of the samples."""
+    """A function that returns a randomly augmented view of a batch, such as `images`, `series` or
+    `vectors` in `coterie.tasks.unsupervised.views`. The default depends on the shape of the
+    samples."""
     head: CallableRef | None = None
     """A function that returns the projection head between the model and the loss."""
     temperature: Positive = 0.5
@@ -363,7 +364,7 @@ class MultiSpec(_SeveralTasks):
     def pinned(self, stored: Mapping[str, Any] | None) -> Self:
         version = self.balance_version or BALANCE_VERSION
         if stored is not None:
-            version = stored.get("balance_version", 1)
+            version = stored.get("balance_version", version)
         if self.balance_version not in (None, version):
             raise JobError(
                 f"This run was trained with `balance_version` {version}, which decides the samples "
@@ -465,7 +466,7 @@ class SeparateSpec(_SeveralTasks):
         tasks = {name: task.pinned(stored_tasks.get(name)) for name, task in self.tasks.items()}
         split = self.split or "distinct"
         if stored is not None:
-            split = stored.get("split", "random")
+            split = stored.get("split", split)
         if self.split not in (None, split):
             raise JobError(
                 f"This run was trained with the split `{split}`, which decides the held-out "

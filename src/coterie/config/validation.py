@@ -12,7 +12,6 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from coterie.errors import JobError
-from coterie.former_names import other_name
 
 _MAPPING = "a mapping"
 _PLAIN_TYPES = {"model_type": _MAPPING, "dict_type": _MAPPING, "invalid-json-value": "plain values"}
@@ -97,8 +96,6 @@ def _key_path(problem: ErrorDetails, data: object) -> tuple[int | str, ...]:
     # Pydantic's location also names the members of unions, which are not keys of the file.
     path: list[int | str] = []
     for key in problem["loc"]:
-        if isinstance(data, Mapping) and key not in data:  # The file may use a former name.
-            key = other_name([*map(str, path), str(key)]) or key
         try:
             data = data[key]  # type: ignore[index]
         except (KeyError, IndexError, TypeError):

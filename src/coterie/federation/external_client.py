@@ -15,12 +15,11 @@ from numpy.typing import NDArray
 
 from coterie.config.data_names import listed
 from coterie.config.fields import CallableRef
-from coterie.config.job import Job, parse_job
+from coterie.config.job import Job, parse_job, read_job_values
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.config.privacy import MAX_SECURE_GUESTS
 from coterie.config.support import unsupported
-from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError, NonFiniteError
 from coterie.federation.local_training import LocalTrainer
 from coterie.federation.privacy_account import PrivacyAccount, data_labels
@@ -133,7 +132,7 @@ def _mismatch(expected: str, found: object) -> ModelMismatch:
 
 def _client_job(path: Path) -> Job:
     """Read a job file as a client's job. The server decides who takes part, and for how long."""
-    values = {key: v for key, v in read_mapping(path, "job").items() if key not in _SERVER_KEYS}
+    values = {key: v for key, v in read_job_values(path).items() if key not in _SERVER_KEYS}
     until = values.get("until")
     if not (isinstance(until, dict) and "rounds" in until):  # a privacy budget needs the rounds
         values["until"] = {"minutes": 1}

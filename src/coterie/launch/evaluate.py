@@ -46,7 +46,7 @@ class TrainedAgent:
                 f"of kind {getattr(spec, 'kind', 'script')}. Name labelled data to evaluate it on, "
                 "as in: coterie evaluate RUN FILE"
             )
-        task = from_spec(name or job.name, spec.as_stored(), job.root)
+        task = from_spec(name or job.name, spec, job.root)
         assert isinstance(task, ReinforcementTask)
         source = Source(folder, job.name, job, learner=name, task=name)
         model = load_trained(source, step, device="cpu", model=task).module

@@ -18,12 +18,12 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+import coterie
 from coterie.config.federation import Federation
 from coterie.config.job import Job, parse_job
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.support import unsupported
 from coterie.errors import JobError
-from coterie.former_modules import stored_path
 from coterie.launch.options import check_names
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import is_in_process, launch
@@ -393,7 +393,9 @@ def reference_to(target: Any) -> dict[str, Any]:
         return {"call": f"{THIS_PROCESS}:{name}"}
     if module == "__main__":
         module = inspect.getmodulename(sys.argv[0]) or module
-    return {"call": f"{stored_path(module)}:{name}", "with": kwargs}
+    if module.startswith("coterie.") and getattr(coterie, name, None) is target:
+        module = "coterie"  # The public name stays valid when the module moves.
+    return {"call": f"{module}:{name}", "with": kwargs}
 
 
 def _is_misnamed(target: Any, module: str, name: str) -> bool:

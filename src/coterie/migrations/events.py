@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from coterie.migrations.strategies import migrate_strategy
+
 Event = dict[str, Any]
 
 ONE_DEVICE = "plain torch loop"  # the strategy of the runs that once logged no samples
@@ -28,9 +30,10 @@ def migrate_events(events: Iterable[Event]) -> Iterator[Event]:
             event.setdefault("in_parts", [])
         elif kind == "decision":
             _migrate_decision(event)
-        elif kind == "summary":
+        elif kind in ("block", "summary"):
             _rename_in(event, "strategy")
         elif kind == "run":
+            _rename_in(event, "strategy")
             run = event
         yield event
 
@@ -74,7 +77,7 @@ def _with_current_names(text: object) -> object:
     """Rewrite the strategies in a text as `repr` writes them now, so that equal ones match."""
     if not isinstance(text, str):
         return text
-    return text.replace("road='star'", "transport='server'")
+    return migrate_strategy(text)
 
 
 def mark_unrecorded_epochs(events: Iterable[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:

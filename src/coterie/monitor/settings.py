@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.hidden_secrets import HIDDEN, hide_secrets, is_secret_key
-from coterie.config.job import parse_job
-from coterie.config.yaml_io import read_mapping
+from coterie.config.job import parse_job, read_job_values
 from coterie.errors import JobError
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_log import follow
@@ -28,7 +27,7 @@ NOT_COMPARED = frozenset({"name", "root", "job_files", "listen", "track"})
 def read_settings(folder: Path) -> Settings:
     """Read a run's job file, or the settings in the first event of a script that ran alone."""
     if (job_file := folder / "job.yaml").exists():
-        job = read_mapping(job_file, "job")
+        job = read_job_values(job_file)
         with suppress(JobError):  # Fill in the defaults of keys that an earlier release lacked.
             job = parse_job(job).model_dump(by_alias=True, mode="json")
         return flatten_job(job)

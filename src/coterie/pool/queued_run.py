@@ -9,9 +9,8 @@ from pathlib import Path
 
 from coterie.config.engine import Engine
 from coterie.config.hidden_secrets import hide_secrets
-from coterie.config.job import Job, dump_job, load_job, parse_job
+from coterie.config.job import Job, dump_job, load_job, parse_queued_job
 from coterie.config.language_model import LanguageModelSpec
-from coterie.config.yaml_io import read_yaml
 from coterie.errors import CoterieError, JobError
 from coterie.launch.finetuning import show_logged_comparison
 from coterie.launch.start.choose_trainer import launch
@@ -48,7 +47,7 @@ def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple
     Call this each time that the pool starts the job. The run resumes if it can, and otherwise
     starts from the beginning. A run that has finished since the job was submitted is not repeated.
     """
-    submitted = parse_job(read_yaml(entry.submission.job, entry.name))
+    submitted = parse_queued_job(entry.submission.job, entry.name)
     folder = _run_folder(entry)
     has_started = count_events(folder / EVENTS_FILE) > entry.submission.num_events
     if has_started and finished_summary(folder, submitted) is not None:

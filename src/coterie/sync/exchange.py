@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple, cast
 
 from coterie.all_reduce_cost import choose_all_reduce
 from coterie.errors import JobError, StrategyError, TrainingError
-from coterie.former_names import TRANSPORTS
 from coterie.sync.aggregation import AggregationRule, Mean
 from coterie.sync.codecs.base import Codec, Pack, Sketch, as_bytes, from_bytes, without_feedback
 from coterie.sync.collective_ops import AllGather, AllReduce, AllToAll, Collective
@@ -205,7 +204,7 @@ class Exchange(Transform, abc.ABC):
         return 1
 
 
-@dataclass(frozen=True, repr=False, init=False)
+@dataclass(frozen=True, repr=False)
 class Reduce(Exchange):
     """Give all agents the same combination of their updates, by default the weighted mean.
 
@@ -220,8 +219,6 @@ class Reduce(Exchange):
         transport: `"peer-to-peer"`, or `"server"` to combine on a parameter server.
         quorum: The number of updates that the server waits for, or 0 for all. The samples of the
             other agents are trained on again (backup workers, Chen et al. 2016).
-        law: The former name of `rule`.
-        road: The former name of `transport`, with the values `"ring"` and `"star"`.
 
     Raises:
         StrategyError: If an argument is invalid, or a quorum is given without a server.
@@ -238,36 +235,7 @@ class Reduce(Exchange):
     transport: TransportKind = field(default="peer-to-peer", kw_only=True)
     quorum: int = field(default=0, kw_only=True)
 
-    def __init__(
-        self,
-        rule: AggregationRule = MEAN,
-        *,
-        weighted: bool | Literal["score"] = True,
-        transport: TransportKind = "peer-to-peer",
-        quorum: int = 0,
-        law: AggregationRule | None = None,
-        road: Literal["ring", "star"] | None = None,
-    ) -> None:
-        if (law is not None and rule != MEAN) or (road is not None and transport != "peer-to-peer"):
-            raise StrategyError(
-                "Reduce got an argument under both its current and its former name. Use `rule` "
-                "and `transport`, and remove `law` and `road`."
-            )
-        values: dict[str, object] = {
-            "rule": rule,
-            "weighted": weighted,
-            "transport": transport,
-            "quorum": quorum,
-        }
-        if law is not None:
-            values["rule"] = law
-        if road is not None:
-            values["transport"] = TRANSPORTS.get(road, road)
-        for name, value in values.items():
-            object.__setattr__(self, name, value)
-        self._check()
-
-    def _check(self) -> None:
+    def __post_init__(self) -> None:
         if not isinstance(self.rule, AggregationRule):
             raise StrategyError(
                 f"{self.rule!r} is not an aggregation rule. Write, for example, "
@@ -285,11 +253,6 @@ class Reduce(Exchange):
                 f"The quorum in {self} must be a positive integer and needs a parameter server, "
                 'as in Reduce(transport="server", quorum=3).'
             )
-
-    @property
-    def law(self) -> AggregationRule:
-        """The former name of `rule`."""
-        return self.rule
 
     @property
     def linear(self) -> bool:  # type: ignore[override]

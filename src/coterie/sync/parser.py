@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from difflib import get_close_matches
 
 from coterie.errors import StrategyError
+from coterie.migrations.strategies import migrate_strategy
 from coterie.sync.recipes import RECIPE_NAMES, RECIPES, TRANSFORMS
 from coterie.sync.strategy import Strategy
 
@@ -33,6 +34,8 @@ def parse(text: str) -> Strategy:
     >>> parse("all-reduce")
     chain(Reduce())
     """
+    if (current := migrate_strategy(text)) != text:
+        raise StrategyError(f"The strategy {text!r} has a former name. Write {current} instead.")
     try:
         value = _parse_value(text)
     except RecursionError:

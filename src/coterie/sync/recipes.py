@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-import coterie.former_names as former_names
 from coterie.sync.aggregation import CentredClip, Kin, Krum, Mean, Median, MultiKrum, TrimmedMean
 from coterie.sync.async_server import Merge, Push
 from coterie.sync.codecs import (
@@ -630,11 +629,7 @@ _RECIPES: tuple[Callable[..., Strategy], ...] = (
     dp_fedavg,
 )
 RECIPE_NAMES = tuple(recipe.__name__.replace("_", "-") for recipe in _RECIPES)
-_BY_NAME = dict(zip(RECIPE_NAMES, _RECIPES, strict=True))
-RECIPES: Mapping[str, Callable[..., Strategy]] = {
-    **_BY_NAME,
-    **{former: _BY_NAME[name] for former, name in former_names.RECIPES.items()},
-}
+RECIPES: Mapping[str, Callable[..., Strategy]] = dict(zip(RECIPE_NAMES, _RECIPES, strict=True))
 _AGGREGATION_RULES = (Mean, Median, TrimmedMean, Krum, MultiKrum, CentredClip, Kin)
 _CODECS = (Fp16, Bf16, Int8, Int4, E3M0, Stochastic, Sign, TopK, ChunkTopK, RandomK, PowerSGD)
 _LOCAL_TRANSFORMS = (Every, DyLU, Timed, Prox, Islands, Pipeline)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import importlib.util
 from typing import TYPE_CHECKING
 
-from coterie.former_modules import former_submodule
-
 if TYPE_CHECKING:
     from coterie.tasks.base import IndexedTask, NamedTask, StagedTask, Task
     from coterie.tasks.building.kinds import from_spec, validate_task
@@ -50,4 +48,4 @@ def __getattr__(name: str) -> object:
         return next(getattr(module, name) for module in modules if hasattr(module, name))
     if not name.startswith("_") and importlib.util.find_spec(f"{__name__}.{name}"):
         return importlib.import_module(f"{__name__}.{name}")
-    return former_submodule(__name__, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -384,7 +384,7 @@ def test_if_no_other_agent_joins_the_run_fails_with_a_checkpoint(harness):
     assert h.checkpoints[-1].meta["round"] == h.run.progress.ledger.committed
 
 
-ISLANDS = 'tiers(8, (("a", "b"), ("c", "d")))'
+ISLANDS = 'hierarchical(8, (("a", "b"), ("c", "d")))'
 
 
 def test_a_newcomer_that_makes_training_impossible_is_rejected(harness):

@@ -111,7 +111,7 @@ def test_a_short_silence_does_not_make_a_member_suspected(played: Play) -> None:
 BY_STAR = [
     "parameter-server()",
     "parameter-server(2)",
-    "chain(Every(2), ErrorFeedback(Int8(16)), Reduce(road='star'), Outer(0.7, 0.9))",
+    "chain(Every(2), ErrorFeedback(Int8(16)), Reduce(transport='server'), Outer(0.7, 0.9))",
     "asynchronous(2)",
     PUSHED,
     "chain(Every(2), ErrorFeedback(Int8(4)), Push(), Discount(0.5), Outer(1.0))",

@@ -150,7 +150,8 @@ def test_overlap_shortens_a_round() -> None:
 
 
 def test_measured_extra_time_applies_inside_fast_link_groups_too() -> None:
-    members, tiers = cohort(), profile_of(parse('tiers(8, (("a1", "a2"), ("b1", "b2")))'), SMALL)
+    members = cohort()
+    tiers = profile_of(parse('hierarchical(8, (("a1", "a2"), ("b1", "b2")))'), SMALL)
     dear = replace(members, world=replace(members.world, meeting_s=0.5))
     assert step_s(tiers, dear) == pytest.approx(step_s(tiers, members) + 0.5)
 
@@ -159,7 +160,7 @@ def test_fast_link_groups_average_at_each_step_and_synchronise_through_their_fir
     None
 ):
     members, groups = cohort(fast=1e9, slow=1e5), '(("a1", "a2"), ("b1", "b2"))'
-    tiers = profile_of(parse(f"tiers(32, {groups})"), MEGABYTES)
+    tiers = profile_of(parse(f"hierarchical(32, {groups})"), MEGABYTES)
     inside_s = recipes.all_reduce().price(MEGABYTES, 2, members.world.subset(("a1", "a2")).links)
     assert step_s(tiers, members) == pytest.approx(members.step_s + inside_s)
     between_s = recipes.all_reduce_int8().price(
@@ -172,7 +173,7 @@ def test_fast_link_groups_average_at_each_step_and_synchronise_through_their_fir
 
 def test_a_single_member_transfers_nothing_and_unlinked_members_are_refused() -> None:
     alone = cohort_of(cohort().world, {"a1": 64})
-    for name in ("all-reduce", "streaming-diloco(8, 4, 1)", 'tiers(8, (("a1", "a2"),))'):
+    for name in ("all-reduce", "streaming-diloco(8, 4, 1)", 'hierarchical(8, (("a1", "a2"),))'):
         assert transfer_s(name, alone) == 0.0
     nowhere = World(cohort().world.devices, (), 64, 100)
     with pytest.raises(JobError, match="of 4 agents"):
@@ -199,6 +200,6 @@ def test_a_single_member_never_waits_for_a_core() -> None:
 
 
 def test_sums_inside_a_group_wait_for_a_core_at_every_step() -> None:
-    tiers = profile_of(parse("tiers(32, (('a1', 'a2'), ('b1', 'b2')))"), SMALL)
+    tiers = profile_of(parse("hierarchical(32, (('a1', 'a2'), ('b1', 'b2')))"), SMALL)
     whole, scarce = cohort(), granted(cohort(), a1=0.1)
     assert step_s(tiers, scarce) - step_s(tiers, whole) == pytest.approx(9 * (9e-3 + 6e-6))

@@ -27,7 +27,7 @@ RUN = Path("runs/split")
 def write_run(architecture: str, lora: Any, bits: int | None = None) -> torch.Tensor:
     """Write a run with randomly changed weights in three shards, and return its logits."""
     tiny(architecture).bfloat16().save_pretrained("base")
-    task = spec(lora=lora, bits=bits).as_stored()
+    task = spec(lora=lora, bits=bits, model_version=1).with_plain_targets()
     model = with_adapter(load_base(task, "."), task.lora) if lora else load_base(task, ".")
     RUN.mkdir(parents=True)
     job = {"name": "split", "optimizer": "torch.optim:SGD", "batch": 1, "until": {"steps": 1}}

@@ -617,15 +617,14 @@ def _model_job(
 
 def _served_source(name: str, runs: Path) -> tuple[Source, int]:
     """Return the model to serve, and the ID of the queued job that still trains it, or else 0."""
-    from coterie.config.job import parse_job
-    from coterie.config.yaml_io import read_yaml
+    from coterie.config.job import parse_queued_job
     from coterie.pool.queue import Queue
     from coterie.serving.loading.source import Source
 
     for entry in Queue().active():
         folder = entry.submission.run_path.resolve()
         if entry.submission.job and folder in (Path(name).resolve(), (runs / name).resolve()):
-            job = parse_job(read_yaml(entry.submission.job, entry.name))
+            job = parse_queued_job(entry.submission.job, entry.name)
             return Source(folder, entry.name, job), entry.id
     return Source.find(name, runs), 0
 

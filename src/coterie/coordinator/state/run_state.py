@@ -439,7 +439,7 @@ def _with_recorded_order(job: Job, resume: ResumeState | None) -> Job:
     """Return the job with the sample order to which a checkpoint's positions refer."""
     if job.script is None or resume is None:
         return job
-    order = (resume.meta.get("job", {}).get("script") or {}).get("order", "shuffled")
+    order = (resume.meta.get("job", {}).get("script") or {}).get("order", job.script.order)
     return job.model_copy(update={"script": job.script.model_copy(update={"order": order})})
 
 

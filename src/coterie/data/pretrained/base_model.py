@@ -143,13 +143,13 @@ def pinned(
 ) -> LanguageModelSpec:
     """Return the section with an exact `revision` and its versions, or those of `resumed`."""
     if resumed and resumed.get("kind") == spec.kind:
-        return _continuing(spec, LanguageModelSpec.model_validate(resumed).as_stored())
+        return _continuing(spec, LanguageModelSpec.model_validate(resumed))
     update = {
         "data_version": spec.data_version or DATA_VERSION,
         "model_version": spec.model_version or MODEL_VERSION,
         "lora": spec.lora and spec.lora.model_copy(update={"targets": None}),
     }
-    spec = spec.model_copy(update=update).as_stored()
+    spec = spec.model_copy(update=update).with_plain_targets()
     return spec.model_copy(update={"revision": _exact_revision(spec, root)})
 
 
@@ -218,7 +218,8 @@ def _continuing(spec: LanguageModelSpec, before: LanguageModelSpec) -> LanguageM
             lora = lora.model_copy(update={"targets": None})
     kept = {"revision": before.revision, "model_version": before.model_version}
     kept["adapter_revision"] = before.adapter_revision
-    return spec.model_copy(update={**kept, "data_version": data_version, "lora": lora}).as_stored()
+    spec = spec.model_copy(update={**kept, "data_version": data_version, "lora": lora})
+    return spec.with_plain_targets()
 
 
 def weights_digest(folder: Path) -> str:

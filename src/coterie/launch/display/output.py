@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.monitor.error_lines import printable_lines
-from coterie.runs.folder.find_run import current_name, newer_run
+from coterie.runs.folder.find_run import newer_run
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 # Receives the output both as JSON data and as lines. With --json, lines without data go to stderr.
@@ -22,7 +22,6 @@ def write_lines(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:
 
 def warn_if_newer_run(source: str, runs: Path) -> None:
     """Warn if training again has made a numbered run, which the user probably means."""
-    source = current_name(source, runs)
     if newer := newer_run(source, runs):
         print(
             f"{WARNING_PREFIX}This is the run {source}, but {newer} is newer. Name {newer} to "

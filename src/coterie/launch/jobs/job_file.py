@@ -41,16 +41,10 @@ def job_name(data: Path | DataSource) -> str:
     >>> job_name(Path("data/My people (2).csv")), job_name(Path("表.csv"))
     ('My-people-2', '表')
     """
-    from coterie.config.former_jobs import ascii_name
     from coterie.data.files.sources import DataSource
 
     source = DataSource.of(data)
     stem = source.path.resolve().name if source.is_image_folder() else source.stem
-    # Releases before 0.13 kept only ASCII. Their jobs keep their names, so that they can resume.
-    former = ascii_name(stem)
-    jobs = (_values_in(path) for path in Path().glob(f"{former}*.yaml"))
-    if stem.isascii() or any(job.get("name") == former and stem in str(job) for job in jobs):
-        return former
     return run_name_like(stem)
 
 

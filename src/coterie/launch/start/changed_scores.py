@@ -25,6 +25,7 @@ from coterie.data.files.sources import DataSource
 from coterie.errors import JobError
 from coterie.launch.start.caller_requests import callers_functions
 from coterie.machine.files.atomic_file import atomic_write
+from coterie.migrations.references import former_references
 from coterie.runs.checkpoints.best_weights import (
     SCORING_FILE,
     best_file,
@@ -58,7 +59,7 @@ def comparable_scores(
     After an edit of code, or with tasks that are already built in `setups`, weights stay if they
     still get their score. If the job is then refused, the run gets its record and its weights back.
     """
-    stored = earlier = read_scoring(run)
+    stored = earlier = _with_current_references(read_scoring(run), job)
     if resumed and not stored:  # Without a record, only the checkpoint's settings are known.
         meta: Any = read_meta(resumed.checkpoint_folder)[1]
         with suppress(JobError):
@@ -103,6 +104,27 @@ def comparable_scores(
                 print(f"The run has not started, so {best} is restored.", file=sys.stderr)
             _write(run, earlier)
         raise
+
+
+def _with_current_references(scoring: dict[str, Any], job: Job) -> dict[str, Any]:
+    """Replace each digest that differs from the job's only by the spelling of a reference."""
+    current = {}
+    for ref in _references(job.task):
+        for call in former_references(ref.call):
+            current[_digest((call, ref.kwargs))] = _digest((ref.call, ref.kwargs))
+    migrated = dict(scoring)
+    for key, inputs in scoring.items():
+        if isinstance(inputs, dict):
+            migrated[key] = {name: current.get(str(each), each) for name, each in inputs.items()}
+    return migrated
+
+
+def _references(value: object) -> Iterator[CallableRef]:
+    if isinstance(value, CallableRef):
+        yield value
+    elif isinstance(value, JobSection | dict):
+        for inner in dict(value).values():
+            yield from _references(inner)
 
 
 def _can_stay(job: Job, name: str, setup: Any, best: Path) -> bool:
@@ -228,8 +250,11 @@ def score_inputs(spec: LanguageModelSpec, root: Path) -> dict[str, str]:
 
 
 def _digests(inputs: Mapping[str, Any]) -> dict[str, str]:
-    texts = {name: json.dumps(each, sort_keys=True, default=str) for name, each in inputs.items()}
-    return {name: hashlib.sha256(text.encode()).hexdigest() for name, text in texts.items()}
+    return {name: _digest(each) for name, each in inputs.items()}
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True, default=str).encode()).hexdigest()
 
 
 def _code(reference: str, root: Path) -> dict[str, str]:

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from coterie.config.best_metric import BestMetric
 from coterie.config.installed import require_package
-from coterie.config.job import Job, dump_job, parse_job
-from coterie.config.yaml_io import read_yaml
+from coterie.config.job import Job, dump_job, parse_queued_job
 from coterie.errors import JobError
 from coterie.pool import job_process
 from coterie.pool.queue import EARLY_STOP, STOPPED_EARLY, Entry, Queue, StopCause
@@ -189,7 +188,7 @@ class Sweeps:
     def _store(self, entry: Entry, space: Space, settings: Settings) -> None:
         changes: dict[str, object] = {"settings": settings}
         try:
-            changes["job"] = dump_job(space.trial_job(_job_of(entry), settings))
+            changes["job"] = dump_job(space.trial_job(_job_of(entry), settings, is_stored=True))
         except JobError as error:
             job_process.give_up(self.queue, entry, str(error))
         text = entry.submission.model_copy(update=changes).model_dump_json()
@@ -212,11 +211,11 @@ def check_settings(trial: Entry) -> None:
     """Raise JobError if a search has chosen invalid settings, which the trial's job then lacks."""
     if trial.submission.search and trial.submission.settings and not trial.started_s:
         space = Space.model_validate_json(trial.submission.search)
-        space.trial_job(_job_of(trial), trial.submission.settings)
+        space.trial_job(_job_of(trial), trial.submission.settings, is_stored=True)
 
 
 def _job_of(trial: Entry) -> Job:
-    return parse_job(read_yaml(trial.submission.job, trial.name))
+    return parse_queued_job(trial.submission.job, trial.name)
 
 
 def _has_equal_length(trial: Entry, space: Space) -> bool:

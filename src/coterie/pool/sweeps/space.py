@@ -12,6 +12,7 @@ from pydantic import BaseModel
 from coterie.config.job import Job, parse_job
 from coterie.config.overrides import with_overrides
 from coterie.errors import JobError
+from coterie.migrations.jobs import migrate_job
 
 MAX_TRIALS = 256
 NUMBER = r"\s*([-+]?(?:\d+(?:\.\d+)?|\.\d+)(?:[eE][-+]?\d+)?)\s*"
@@ -136,8 +137,11 @@ class Space(BaseModel):
         grid = itertools.product(*(axis.values for axis in self.axes))
         return [dict(zip(names, values, strict=True)) for values in grid]
 
-    def trial_job(self, base: Job, settings: Settings) -> Job:
-        """Return the job with a trial's settings, or raise JobError if it is invalid."""
+    def trial_job(self, base: Job, settings: Settings, is_stored: bool = False) -> Job:
+        """Return the job with a trial's settings, or raise JobError if it is invalid.
+
+        The settings of a space that `is_stored` in the queue are migrated.
+        """
         values = base.model_dump(by_alias=True)
         if base.script is not None:
             values["script"]["args"] = _script_args(base.script.args, settings)
@@ -147,12 +151,16 @@ class Space(BaseModel):
         axes = sorted(self.axes, key=lambda axis: axis.key)  # A section precedes its keys.
         overrides = [f"{axis.key}={settings[axis.name]}" for axis in axes]
         source = f"The trial {settings_text(settings)}"
-        job = parse_job(with_overrides(values, overrides, "--sweep"), source)
+
+        def with_settings(texts: Sequence[str]) -> Job:
+            changed = with_overrides(values, texts, "--sweep")
+            return parse_job(migrate_job(changed) if is_stored else changed, source)
+
+        job = with_settings(overrides)
         if self.num_train and job.scheduler and "total_iters" in job.scheduler.kwargs:
             num_steps = job.until.get("epochs", math.inf) * math.ceil(self.num_train / job.batch)
             num_steps = math.ceil(min(num_steps, job.until.get("steps", math.inf)))
-            overrides.insert(0, f"scheduler.with.total_iters={num_steps}")
-            job = parse_job(with_overrides(values, overrides, "--sweep"), source)
+            job = with_settings([f"scheduler.with.total_iters={num_steps}", *overrides])
         return job
 
 

@@ -16,6 +16,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from coterie.errors import CheckpointError
 from coterie.machine.files.file_names import stays_in_folder
+from coterie.migrations.jobs import migrate_meta
 from coterie.runs.checkpoints.file_data import FileData, blocks_of
 
 JSON: TypeAlias = "bool | int | float | str | Sequence[JSON] | Mapping[str, JSON] | None"
@@ -101,7 +102,7 @@ def read_meta(folder: Path) -> tuple[int, dict[str, JSON], dict[str, FileEntry]]
         )
     for name in manifest.files:
         _check_name(name)
-    return manifest.step, manifest.meta, manifest.files
+    return manifest.step, migrate_meta(manifest.meta), manifest.files
 
 
 def _parse_manifest(data: bytes, path: Path) -> _Manifest:

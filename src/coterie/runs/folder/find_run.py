@@ -41,21 +41,6 @@ def find_run(run: str, runs: Path, is_suggested: Callable[[Path], bool] = bool) 
     raise JobError(f"{run!r} is neither a run folder nor the name of a run in {runs}. {hint}")
 
 
-def current_name(run: str, runs: Path) -> str:
-    """Resolve an ASCII name from before 0.13, such as `model`, unless a run has that name.
-
-    Commands that delete or stop a run must not use this.
-    """
-    from coterie.config.former_jobs import current_path
-
-    if os.path.lexists(run) or not run:
-        return run
-    path = Path(run)
-    if path.name == run:
-        return current_path(runs / run).name
-    return run if (found := current_path(path)) == path else str(found)
-
-
 def is_run(run: str, runs: Path) -> bool:
     """Return whether a name or path refers to a run."""
     return bool(_folders_of(run, runs))

@@ -11,9 +11,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from coterie.config.job import Job, load_job
+from coterie.config.job import Job, is_job_of_run, load_job
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError
+from coterie.migrations.jobs import without_changed_defaults
 
 # These keys decide what is learned, whereas the others decide where and for how long.
 TRAINING_KEYS = ("task", "optimizer", "scheduler", "seed", "batch", "privacy", "script.args")
@@ -107,7 +108,7 @@ class JobRuns:
 
     @property
     def _is_in_run(self) -> bool:
-        return self.file.name == "job.yaml" and (self.file.parent / "events.jsonl").is_file()
+        return is_job_of_run(self.file)
 
     @cached_property
     def _stored(self) -> dict[Path, Job | None]:
@@ -191,10 +192,8 @@ def _distance(first: Job, second: Job, keys: Sequence[str]) -> int:
 
 
 def _differences(first: Job, second: Job, keys: Sequence[str]) -> list[str]:
-    ours, theirs = (_flatten(job.model_dump(by_alias=True)) for job in (first, second))
-    for values in (ours, theirs):
-        if values.get("knowledge.share.") == "auto":  # Earlier runs have stored the former default.
-            values["knowledge.share."] = "trunk"
+    dumps = (job.model_dump(by_alias=True) for job in (first, second))
+    ours, theirs = (_flatten(without_changed_defaults(values)) for values in dumps)
     starts = tuple(f"{key}." for key in keys)
     compared = (k for k in ours | theirs if k.startswith(starts) and not PINNED_KEYS.search(k))
     return [key for key in compared if ours.get(key) != theirs.get(key)]

@@ -11,9 +11,8 @@ from typing import Annotated, Any, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from coterie.config.job import Job, dump_job, load_job
+from coterie.config.job import Job, dump_job, load_job, read_job_values
 from coterie.config.run_names import BASE_FILES_FOLDER
-from coterie.config.yaml_io import read_mapping
 from coterie.errors import CheckpointError, CoterieError, JobError
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.checkpoints import checkpoint
@@ -74,7 +73,7 @@ def first_step_s(folder: Path) -> float | None:
 def _warn_of_ignored_changes(job: Job, previous_job_file: Path) -> None:
     """Warn about new hyperparameters, because PyTorch's `load_state_dict` overwrites them."""
     try:
-        previous = read_mapping(previous_job_file, "job")
+        previous = read_job_values(previous_job_file)
     except JobError:
         return
     for key, current in (("optimizer", job.optimizer), ("scheduler", job.scheduler)):
@@ -92,7 +91,7 @@ def _check_same_preprocessing(job: Job, previous_job_file: Path) -> None:
     if job.task is None or not job.task.preprocessing_keys:
         return
     try:
-        previous = type(job.task).model_validate(read_mapping(previous_job_file, "job").get("task"))
+        previous = type(job.task).model_validate(read_job_values(previous_job_file).get("task"))
     except (JobError, ValidationError):
         return
     keys = set(job.task.preprocessing_keys)

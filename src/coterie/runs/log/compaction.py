@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from coterie.runs.log.committed import is_continued_by, merge_committed
 
-FORMAT_VERSION = 5
+FORMAT_VERSION = 6
 MAX_PROGRESS = 7300  # A log with more `progress` events, which take an hour, is compacted.
 RECENT_PROGRESS = 1800  # The events of these last 15 minutes stay as they are.
 MAX_WINDOWS = 2000

@@ -321,7 +321,7 @@ def _load_pretrained(source: Source, device: str) -> Any:
 
 def _policy_task(source: Source, model: ModelSource | None) -> ReinforcementTask | None:
     """Rebuild the task of a reinforcement learning run, or return None if that is impossible."""
-    spec = source.spec.as_stored() if isinstance(source.spec, ReinforcementSpec) else None
+    spec = source.spec if isinstance(source.spec, ReinforcementSpec) else None
     if isinstance(model, ReinforcementTask):
         version = spec.space_version if spec is not None else None
         if version is None or version == model.space_version:

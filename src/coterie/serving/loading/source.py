@@ -19,7 +19,7 @@ from coterie.errors import JobError
 from coterie.llm.gguf.cache import converted_folder
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
 from coterie.runs.checkpoints.stored_weights import newest_version as newest_run_version
-from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, current_name, find_run, is_run
+from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, find_run, is_run
 from coterie.runs.signature import Signature, read_signature
 from coterie.serving.serving_log import is_serving_log
 
@@ -45,8 +45,6 @@ class Source:
         Raises:
             JobError: If there is no such source.
         """
-        if (renamed := current_name(str(source), Path(runs))) != str(source):
-            source = renamed
         path = Path(source)
         if path.is_file() and path.suffix == WEIGHTS_SUFFIX:
             return cls(path, path.stem)

@@ -20,7 +20,6 @@ from coterie.config.project_files import is_in_project
 from coterie.config.reinforcement_specs import MODULE_ID
 from coterie.config.user_code import called_names, module_files
 from coterie.errors import JobError
-from coterie.former_modules import stored_path
 from coterie.tasks.building.references import import_module
 
 TORCH_MODULES = ("torch.nn", "torch.optim")
@@ -134,7 +133,7 @@ class _KnownModules:
 
     def __init__(self, root: str, shared_files: Collection[str], prefixes: Collection[str]) -> None:
         self._root = Path(root)
-        self._prefixes = [*map(stored_path, prefixes)]
+        self._prefixes = prefixes
         # The run chooses this list, and it knows the contents of any installed package.
         self._shared = {self._root / name for name in shared_files if is_in_project(root, name)}
 
@@ -159,8 +158,7 @@ class _KnownModules:
         return ""
 
     def _includes(self, module: str) -> bool:
-        names = {module, stored_path(module)}
-        is_allowed = any(f"{n}.".startswith(f"{p}.") for n in names for p in self._prefixes)
+        is_allowed = any(f"{module}.".startswith(f"{prefix}.") for prefix in self._prefixes)
         return is_allowed or self._is_shared(module)
 
     def _is_shared(self, module: str) -> bool:

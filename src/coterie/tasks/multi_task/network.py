@@ -15,7 +15,6 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import NonFiniteError
-from coterie.former_names import add_former_names
 from coterie.tasks.huggingface import LABELS
 from coterie.tasks.multi_task.weighing import BalanceState
 
@@ -213,6 +212,3 @@ class CrossStitchHead(nn.Module):
 
     def forward(self, columns_BM: Tensor) -> Any:
         return self.tower(columns_BM[:, self.column])
-
-
-add_former_names(globals())

@@ -20,7 +20,6 @@ from torch import Tensor, nn
 
 from coterie import combine
 from coterie.errors import JobError
-from coterie.former_names import add_former_names
 
 RULES = {
     rule.__name__: rule
@@ -305,6 +304,3 @@ def resolve_balance(balance: str | Mapping[str, float] | Balance) -> Balance:
         f"Unknown balance {balance!r}. Use one of {', '.join([*WEIGHINGS, *RULES])}, or give each "
         "task a weight."
     )
-
-
-add_former_names(globals())
