@@ -167,14 +167,14 @@ def setup(tmp_path, monkeypatch):
         yield setup
 
 
-def test_a_pool_refuses_codes_without_stay_and_old_releases(setup, monkeypatch):
+def test_a_pool_refuses_codes_without_stay_and_other_versions(setup, monkeypatch):
     assert PAIRING_PORT_VARIABLE not in os.environ
     code = setup.code
     with pytest.raises(Refused, match="again with --stay"):
         join_code.obtain_key(code, setup.pool.endpoint, "laptop", False)
-    old = Request(machine=Identity(name="old"))
+    old = Request(machine=Identity(name="old"), version="0.1.0")
     with monkeypatch.context() as patch:
-        patch.setattr(Request, "model_copy", lambda self, update: self)  # It sends no version.
+        patch.setattr(Request, "model_copy", lambda self, update: self)  # It keeps that version.
         with pytest.raises(Refused, match="another version"):
             request_grant(setup.pool.endpoint, Code.parse(code), old)
     assert "The machine old has another version" in setup.told[-1]

@@ -356,7 +356,7 @@ def test_a_pairing_follows_the_key_of_a_machine_and_not_its_name(start_run, monk
 def test_another_version_uses_no_attempt_and_is_reported(start_run):
     run = start_run()
     with closing(Session(run.connect(), is_run=False)) as session:
-        session._write(Opening(number=run.code.number).model_dump_json().encode())
+        session.send(Opening(protocol=99, number=run.code.number))
         assert session.receive(Challenge).refusal == "version"
     assert "another version" in run.told.get(timeout=60)
     assert run.told.empty()

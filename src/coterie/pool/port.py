@@ -186,7 +186,7 @@ class PoolPort:
         names = {each.name: self._names.find(owner, each.name) for each in request.devices}
         devices = [each.model_copy(update={"name": names[each.name]}) for each in request.devices]
         name = self._names.find(owner, request.machine.name)
-        version = (request.version or "before 0.15") if differs(request.version) else ""
+        version = request.version if differs(request.version) else ""
         site = Site(name, other_version=version)
         if host:
             site = Site(host.name, host.destination, host.is_rented, version)

@@ -18,8 +18,8 @@ POLL_S = 0.5
 
 
 def differs(version: str | None) -> bool:
-    """Return whether a version cannot work with this one. Pools before 0.17 recorded none."""
-    return not version or bool(version_refusal(version, coterie.__version__))
+    """Return whether a version cannot work with this one. Before a pool has run, it is None."""
+    return version is not None and bool(version_refusal(version, coterie.__version__))
 
 
 def record_version(queue: Queue) -> None:
@@ -35,9 +35,9 @@ def pool_problem(queue: Queue) -> str:
     if not (queue.has_pool() and differs(version := queue.fact("version"))):
         return ""
     return (
-        f"The pool runs another release of Coterie ({version or 'before 0.17'}) than "
-        f"{sys.executable} ({coterie.__version__}). Install the same release in both environments, "
-        "and restart the pool. Its jobs wait until then."
+        f"The pool runs another release of Coterie ({version}) than {sys.executable} "
+        f"({coterie.__version__}). Install the same release in both environments, and restart the "
+        "pool. Its jobs wait until then."
     )
 
 
@@ -53,7 +53,7 @@ def await_restart(queue: Queue) -> None:
 
 def await_own_pool(queue: Queue, job_id: int) -> None:
     """Hold back a job that a pool of another version has started, since its agents would fail."""
-    while queue.fact("endpoint") and differs(queue.fact("version")):
+    while differs(queue.fact("version")):
         if queue.get(job_id).is_stopping:
             return
         time.sleep(POLL_S)

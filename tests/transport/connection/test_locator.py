@@ -4,7 +4,6 @@ import socket
 from contextlib import ExitStack, closing
 
 import pytest
-import zmq
 
 import coterie
 from coterie.errors import JoinError
@@ -12,7 +11,6 @@ from coterie.machine.network.interfaces import InterfaceAddress
 from coterie.transport.connection import listen_addresses, locator
 from coterie.transport.connection.locator import Locator, Outage
 from coterie.transport.connection.probe import Finding, ProbeResponse
-from coterie.transport.connection.sockets import use_client_keys
 from coterie.transport.control import channel
 from coterie.transport.control.channel import ControlClient, ControlServer
 from coterie.transport.control.keys import CoordinatorKeys
@@ -89,7 +87,7 @@ def test_a_client_follows_the_runs_key_and_hands_the_address_on(keys, monkeypatc
 
 def test_a_run_cannot_name_anything_but_endpoints():
     with pytest.raises(ValueError, match="not HOST:PORT"):
-        ProbeResponse(endpoints=("192.0.2.7:1 other",))
+        ProbeResponse(version="1.0", endpoints=("192.0.2.7:1 other",))
 
 
 def test_a_restarted_coordinator_listens_on_the_same_interface(monkeypatch):
@@ -100,22 +98,6 @@ def test_a_restarted_coordinator_listens_on_the_same_interface(monkeypatch):
         listen_addresses.remember_interfaces()
     moved = [listen_addresses.moved_host(host) for host in ("10.8.0.2", "127.0.0.1", "")]
     assert moved == ["10.8.0.3", "127.0.0.1", ""]
-
-
-def test_a_download_of_an_older_release_is_told_to_upgrade(keys):
-    with (
-        closing(ControlServer("127.0.0.1:0", keys)) as server,
-        zmq.Context() as context,
-        context.socket(zmq.DEALER) as old,
-    ):
-        use_client_keys(old, keys.join_key.server_public, keys.join_key.agent_secret)
-        old.identity, old.linger = b"ann:1:00#00".ljust(254, b"\0"), 0
-        old.connect(f"tcp://{server.endpoint}")
-        old.send(b'{"kind":"request","number":7,"service":"needed models"}')
-        assert any(server.receive() or old.poll(10) for _ in range(6000))
-        header, body = old.recv_multipart()
-    assert header == b'{"kind":"error","number":7}'
-    assert b"Install" in body
 
 
 def test_a_run_of_another_release_is_refused_before_anything_is_fetched(keys, monkeypatch):

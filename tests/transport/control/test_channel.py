@@ -333,7 +333,6 @@ def hello(name: str, **fields: object) -> list[bytes]:
             hello("ann", version="99.1", colour="blue"),
             "uses Coterie .*, but the agent has 99.1. Install",
         ),
-        (hello("ann", store="127.0.0.1:9"), "has an older version. Install"),
         (hello("hub", version=coterie.__version__), "is reserved"),
         (hello("agent-0", version=coterie.__version__), "already has an agent named"),
         (hello("lab/../../box", version=coterie.__version__), "not a valid agent name"),

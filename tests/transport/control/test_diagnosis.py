@@ -14,7 +14,6 @@ import pytest
 from coterie.transport.control import channel
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.diagnosis import diagnose_connection
-from coterie.transport.control.encoding import encode_refusal
 from coterie.transport.control.guest_channel import GuestServer
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from tests.support.private_network import private_network
@@ -56,12 +55,6 @@ def test_a_federation_is_recognised() -> None:
     report = diagnose(GuestServer("127.0.0.1:0", KEYS.server_secret, names, 9), KEYS.join_key, 0)
     assert report.is_healthy
     assert "--data" in report.passed["key"]
-
-
-def test_a_release_that_refuses_the_request_is_older(monkeypatch) -> None:
-    monkeypatch.setattr(channel.ProbeResponse, "encode", lambda _: encode_refusal("invalid")[0])
-    report = diagnose(channel.ControlServer("127.0.0.1:0", KEYS), KEYS.join_key)
-    assert "an older version" in report.fault.problem
 
 
 LISTENERS = """

@@ -28,10 +28,6 @@ def test_releases_of_one_series_are_compatible(found, own, is_refused):
     assert bool(incompatibility(frame(version=found), own)) is is_refused
 
 
-def test_the_first_release_does_not_say_its_version():
-    assert "has an older version" in incompatibility(frame(store="a:1"), "0.1.0")
-
-
 def test_the_version_is_read_where_an_agent_introduces_itself_again():
     hello = {"kind": "hello", "version": "0.3.0", "colour": "blue"}
     again = json.dumps({"kind": "reconnected", "hello": hello}, separators=(",", ":")).encode()

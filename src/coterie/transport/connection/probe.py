@@ -13,7 +13,6 @@ from enum import Enum, auto
 import zmq
 from pydantic import BaseModel, ValidationError, field_validator
 
-import coterie
 from coterie.errors import JobError
 from coterie.machine.network.addresses import (
     dialable_host,
@@ -33,7 +32,7 @@ _CHANNEL = Channel("", max_frame_bytes=1 << 16)
 class ProbeResponse(BaseModel, frozen=True):
     """What a run tells the holder of a key that it knows."""
 
-    version: str = ""  # empty if the run's release does not know the request
+    version: str  # of Coterie
     refusal: str = ""  # why the key is no longer valid
     is_federation: bool = False
     endpoints: tuple[str, ...] = ()  # at which the run listens
@@ -51,8 +50,7 @@ class ProbeResponse(BaseModel, frozen=True):
         return endpoints
 
     def encode(self) -> bytes:
-        """Return the response as JSON, with this machine's version."""
-        return self.model_copy(update={"version": coterie.__version__}).model_dump_json().encode()
+        return self.model_dump_json().encode()
 
 
 def probe(

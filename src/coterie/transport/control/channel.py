@@ -66,7 +66,6 @@ CLOSE_FRAME = b""  # no message has an empty frame
 LISTS_FRAME = b"lists"  # precedes the lists of a group on their way to the client's thread
 REPEAT_S = 1.0  # between requests for a shared value
 CONNECT_TIMEOUT_S = 15.0  # A run that this process has never reached has to respond in this time.
-_FORMER_FETCH = re.compile(rb'\{"kind":"request","number":(\d{1,18}),')  # of releases before 0.9
 
 _PROCESS_TOKEN = secrets.token_hex(8)  # identifies this process when it reconnects
 # An agent's ranks and its relaunched process stay admitted after a temporary key has expired.
@@ -409,9 +408,6 @@ def check_join_key(
     response = probe(locator.endpoint, key, CONNECT_TIMEOUT_S, request or PROBE_REQUEST)
     if not isinstance(response, ProbeResponse):
         return name
-    if not response.version:  # Releases before 0.9 do not know the request for a name.
-        known = probe(locator.endpoint, key, CONNECT_TIMEOUT_S)
-        response = known if isinstance(known, ProbeResponse) else response
     locator.learn(response)
     # The other channels of another release would not respond at all.
     if refusal := version_refusal(coterie.__version__, printable(response.version)[:40]):
@@ -485,19 +481,19 @@ class ControlServer:
 
     def _respond_before_joining(self, request: bytes, key: bytes) -> list[bytes]:
         """Return the response to a request that the coordinator does not see, or no frames."""
-        if found := _FORMER_FETCH.match(request):
-            refusal = version_refusal("", coterie.__version__) or "Install the run's version."
-            return [b'{"kind":"error","number":%b}' % found[1], refusal.encode()]
         if request != PROBE_REQUEST and not request.startswith(NAME_REQUEST_START):
             return []
+        version = coterie.__version__
         if refusal := self._admission.expiry(key, time.monotonic()):
-            return [ProbeResponse(refusal=refusal).encode()]
+            return [ProbeResponse(version=version, refusal=refusal).encode()]
         name = ""
         with suppress(ValidationError):  # A probe asks for no name.
             asked = NameRequest.model_validate_json(request)
             name = self._names.choose(asked.host_name, asked.machine_id)
-        endpoints = self._port.endpoints()
-        return [ProbeResponse(endpoints=endpoints, machine_id=machine_id(), name=name).encode()]
+        response = ProbeResponse(
+            version=version, endpoints=self._port.endpoints(), machine_id=machine_id(), name=name
+        )
+        return [response.encode()]
 
     def send(self, identity: bytes, message: WireMessage) -> None:
         """Send a message to an agent, or discard it if the agent is gone."""

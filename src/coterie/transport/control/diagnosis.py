@@ -204,7 +204,7 @@ def check_response(response: ProbeResponse | Handshake, passed: dict[str, str]) 
     passed["key"] = f"The key admits {role}."
     own = coterie.__version__
     other = printable(response.version)[:40]
-    text = f"This machine has Coterie {own}, and the run has {other or 'an older version'}."
+    text = f"This machine has Coterie {own}, and the run has {other}."
     series = {release_series(own), release_series(other)}
     if len(series) > 1 and UNKNOWN_VERSION not in series:
         return Fault("version", text, "Install the same minor version on both machines.")

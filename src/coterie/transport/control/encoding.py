@@ -132,19 +132,16 @@ def version_refusal(agent_version: str, run_version: str) -> str:
     series = {release_series(version) for version in (agent_version, run_version)}
     if len(series) == 1 or UNKNOWN_VERSION in series:
         return ""
-    if not run_version:
-        return "This run uses an older version of Coterie. Install the same one on every machine."
     return (
-        f"This run uses Coterie {run_version}, but the agent has "
-        f"{agent_version or 'an older version'}. Install Coterie {release_series(run_version)} on "
-        "every machine."
+        f"This run uses Coterie {run_version}, but the agent has {agent_version}. Install Coterie "
+        f"{release_series(run_version)} on every machine."
     )
 
 
 def _version_in(frame: bytes) -> str:
     try:
         message: Any = json.loads(frame)
-        version = message.get("hello", message).get("version", "")
+        version = message.get("hello", message).get("version")
     except (ValueError, RecursionError, AttributeError):  # it will be refused as invalid
         return UNKNOWN_VERSION
     return version if isinstance(version, str) and len(version) <= 40 else UNKNOWN_VERSION

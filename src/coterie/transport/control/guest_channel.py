@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import zmq
 
+import coterie
 from coterie.runs.folder.liveness import mark_alive
 from coterie.transport.connection.channels import GUEST
 from coterie.transport.connection.dialer import TICK_S, Dialer
@@ -110,7 +111,8 @@ class GuestServer:
             return None
         connection, chunk = frames
         if chunk.bytes == PROBE_REQUEST:
-            self._socket.send_multipart([connection, ProbeResponse(is_federation=True).encode()])
+            response = ProbeResponse(version=coterie.__version__, is_federation=True)
+            self._socket.send_multipart([connection, response.encode()])
             return None
         if chunk.bytes.startswith(_OF_AGENTS):
             refusal = encode_refusal(

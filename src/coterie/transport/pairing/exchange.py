@@ -27,8 +27,6 @@ from coterie.transport.pairing.codes import Code
 from coterie.transport.pairing.tls import Certificate, PinnedKeys
 
 PROTOCOL = 2
-# Releases before 0.9 respond to a pairing only if it comes with some valid element of SPAKE2.
-_ANY_ELEMENT = "4158" + "66" * 31
 CONNECT_TIMEOUT_S = 4.0
 MESSAGE_TIMEOUT_S = 20.0
 REFUSALS = {
@@ -75,7 +73,7 @@ class NoResponse(Refused):
 class Opening(BaseModel):
     """The machine's first message, which is public. It names a code's number or a pairing."""
 
-    protocol: int = 1
+    protocol: int = PROTOCOL
     number: int = 0
     pairing_id: Hex = ""
     element: Hex = ""
@@ -84,7 +82,7 @@ class Opening(BaseModel):
 class Challenge(BaseModel):
     """The run's first message, which is public."""
 
-    protocol: int = 1
+    protocol: int = PROTOCOL
     refusal: str = ""
     element: Hex = ""
     workload: str = ""  # While the run starts, this says which libraries its agents will import.
@@ -106,7 +104,7 @@ class Identity(BaseModel):
 class Request(BaseModel):
     machine: Identity
     certificate: Certificate | None = None  # of a machine that wants to stay
-    version: str = Field(default="", max_length=40)  # empty before the first release with pools
+    version: str = Field(default="", max_length=40)  # `GrantClient` fills it in.
     devices: list[DeviceState] = []
 
 
@@ -162,9 +160,8 @@ class Session:
         self._connection = keys.secure(self._connection, self._is_run)
 
     def send(self, message: Opening | Challenge | Request | Grant) -> None:
-        if isinstance(message, Opening | Challenge):
-            message = message.model_copy(update={"protocol": PROTOCOL})
-        elif not isinstance(self._connection, ssl.SSLSocket):
+        is_public = isinstance(message, Opening | Challenge)
+        if not (is_public or isinstance(self._connection, ssl.SSLSocket)):
             raise ValueError("The connection is not secured.")
         self._write(message.model_dump_json().encode())
 
@@ -255,7 +252,7 @@ def _exchange(
         if isinstance(proof, Code):
             session.send(Opening(number=proof.number, element=session.start(str(proof))))
         else:
-            session.send(Opening(pairing_id=proof[0], element=_ANY_ELEMENT))
+            session.send(Opening(pairing_id=proof[0]))
         challenge = session.receive(Challenge)
     except OSError as error:
         raise NoResponse("closed", endpoint) from error

@@ -54,7 +54,7 @@ class PoolInviter(Inviter):
         return self._version_refusal(request) or ("" if request.certificate else "stay")
 
     def _version_refusal(self, request: Request) -> str:
-        if request.version and not version_refusal(request.version, coterie.__version__):
+        if not version_refusal(request.version, coterie.__version__):
             return ""
         self._tell_version(f"The machine {request.machine.name}")
         return "version"
