@@ -3,6 +3,8 @@
 The runs that need optional libraries are tested in `tests/libraries/test_stored_runs.py`.
 """
 
+import json
+import os
 import re
 import shutil
 import sqlite3
@@ -10,6 +12,8 @@ from contextlib import closing
 
 import pytest
 
+from coterie.errors import JobError
+from coterie.pool import control
 from coterie.pool.queue import Queue, StopCause
 from tests.support import stored_runs
 
@@ -38,35 +42,65 @@ def test_the_queue_keeps_its_sweep_and_its_waiting_job(queue, coterie):
     assert re.search(r"waiting .*queued", coterie("queue"))
 
 
-def as_old_process(statement):
+def execute(statement):
+    """Read or change the database without migrating it."""
     with closing(sqlite3.connect(Queue().path)) as database, database:
         return database.execute(statement).fetchall()
 
 
-def test_an_old_process_records_its_failure_after_new_commands_and_is_retried(queue, coterie):
-    columns = as_old_process("PRAGMA table_info(jobs)")
-    as_old_process("UPDATE jobs SET state = 'running' WHERE id = 3")
-    coterie("submit", "train", "job.yaml")
-    assert as_old_process("PRAGMA user_version") == [(1,)]
-    assert as_old_process("PRAGMA table_info(jobs)") == columns
-    as_old_process("UPDATE jobs SET state = 'failed', is_cancelled = 1, ended_s = 1 WHERE id = 3")
-    assert as_old_process("SELECT job, state FROM ends") == [(3, "failed")]
+def test_the_migration_keeps_the_columns_and_happens_once(queue):
+    columns = execute("PRAGMA table_info(jobs)")
+    entries = Queue().entries()
+    assert execute("PRAGMA table_info(jobs)") == columns
+    assert execute("PRAGMA user_version") == [(2,)]
+    assert [each.submission.plan.variables_path.exists() for each in entries] == [0, 0, 1]
+    execute("DROP TABLE migrated")
+    assert Queue().entries() == entries
+
+
+def test_a_failed_job_is_resumed(queue, coterie):
+    execute("UPDATE jobs SET state = 'failed', is_cancelled = 1, ended_s = 1 WHERE id = 3")
     assert re.search(r"waiting .*queued", coterie("resume", "waiting"))
 
 
-def test_a_trial_that_an_old_pool_has_pruned_keeps_that_cause(queue):
-    as_old_process("UPDATE jobs SET is_cancelled = 1, reason = 'The search has stopped it. Its'")
-    assert Queue().get(3).stop_cause is StopCause.PRUNED
+def test_a_script_that_has_run_in_the_project_is_not_resumed(queue):
+    script = "json_set(submission, '$.is_script', json('true'))"
+    execute(f"UPDATE jobs SET submission = {script}, state = 'failed', started_s = 1, ended_s = 2")
+    with pytest.raises(JobError, match="Submit it again"):
+        control.resume(Queue(), [Queue().get(3)])
+
+
+@pytest.mark.parametrize(
+    ("reason", "cause"),
+    [
+        ("The search has stopped it. Its score is low.", StopCause.PRUNED),
+        ("No device can run it.", StopCause.FAILED),
+        ("", None),
+    ],
+)
+def test_a_job_that_was_told_to_end_keeps_the_cause(queue, reason, cause):
+    execute(f"UPDATE jobs SET is_cancelled = 1, reason = '{reason}' WHERE id = 3")
+    assert Queue().get(3).stop_cause is cause
+
+
+def test_the_devices_of_the_stored_pool_are_shown(queue, coterie):
+    device = {"name": "desk", "kind": "cpu", "label": "CPU", "memory_bytes": 1, "held": ""}
+    device |= {"run_id": "", "pairing_id": "0a", "is_own": True, "job": None, "is_present": True}
+    execute(f"REPLACE INTO facts VALUES ('devices', '{json.dumps([device])}')")
+    assert [each["name"] for each in coterie("queue", "--json")["devices"]] == ["desk"]
 
 
 def test_the_code_of_an_old_sweep_is_deleted_with_its_last_trial(queue, desk, coterie):
     code = desk.runs / "signs-sweep.code"
+    os.utime(code / "task.py", (0, 0))  # It was copied before the submission, as Git cannot tell.
     (code / "model.pt").touch()
+    (code / "scores.json").write_text("{}")
     coterie("runs", "rm", "1")
     assert (code / "task.py").exists()
     coterie("runs", "rm", "signs-sweep")
     assert not (code / "task.py").exists()
     assert (code / "model.pt").exists()
+    assert (code / "scores.json").exists()
     assert [each.name for each in Queue().entries()] == ["waiting"]
 
 

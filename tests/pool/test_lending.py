@@ -29,7 +29,7 @@ from coterie.pool import port
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.port_forwarder import PAIRING_PORT_VARIABLE, PortForwarder
 from coterie.transport.pairing import server
-from coterie.transport.pairing.assignments import Assignment, DeviceState
+from coterie.transport.pairing.assignments import Assignment, DeviceState, WorkspaceAccess
 from coterie.transport.pairing.codes import Code
 from coterie.transport.pairing.exchange import Identity, Refused, Request, Session, request_grant
 from coterie.transport.pairing.inviter import Inviter
@@ -59,7 +59,15 @@ time.sleep(600)
 
 
 def job(key, device="laptop", **fields):
+    fields["workspace"] = WorkspaceAccess(port=9, key=key)
     return Assignment(device=device, run_id=key.encode().hex(), job=key, port=9, key=key, **fields)
+
+
+class WithoutWorkspace:
+    """Replaces `VisitingProcess`, so that the stand-in starts at once."""
+
+    def __new__(cls, session, arguments, max_threads, start, is_script):
+        return start(arguments)
 
 
 class Setup:
@@ -144,6 +152,8 @@ def setup(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "laptop"))
     monkeypatch.setenv("COTERIE_FORK", "off")
     monkeypatch.setattr(stay, "JOIN_ARGUMENTS", ("stand_in",))
+    monkeypatch.setattr(stay.StayingMachine, "_open_session", lambda *_: None)
+    monkeypatch.setattr(stay, "VisitingProcess", WithoutWorkspace)
     monkeypatch.setattr(lent_devices.LentDevice, "measure", lambda *_: None)
     monkeypatch.setattr(lent_devices, "find_devices", Devices)
     for module, names in [

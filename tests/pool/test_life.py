@@ -13,7 +13,7 @@ from coterie.api.submit import QueuedJob
 from coterie.cli import app
 from coterie.pool import hosting, job_process, notify
 from coterie.pool.loop import SILENCE_S
-from coterie.pool.queue import EARLY_STOP, Queue
+from coterie.pool.queue import Queue
 from tests.support.paused_pool import until
 from tests.support.virtual_pool import VirtualPool
 
@@ -87,7 +87,7 @@ def test_a_failure_is_reported_once_and_retried_with_its_dependants(pool):
 
 
 def test_cleaning_hides_no_failure_and_no_text_decides_a_state(pool):
-    job_process.give_up(pool.queue, pool.submit("a", 1), EARLY_STOP)
+    job_process.give_up(pool.queue, pool.submit("a", 1), "The search has stopped it.")
     assert "a stays" in command("queue clean")
     command("wait", code=1)
     command("queue clean")

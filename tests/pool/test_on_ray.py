@@ -13,6 +13,7 @@ from coterie.pool.loop import RETURN_S, SILENCE_S
 from coterie.pool.on_ray import RayLoop
 from coterie.pool.process import as_only_pool
 from coterie.pool.queue import Queue, Submission
+from tests.support.virtual_pool import built_in_plan
 
 NODES = [Node("f0", "box", {"CPU": 8.0, "GPU": 2.0}), Node("f1", "head", {})]
 
@@ -30,6 +31,7 @@ class Cluster:
 
     def submit(self, name, priority=0, command="train", **values):
         paths = {"folder": str(self.queue.folder), "run_folder": name}
+        paths["workspace"] = built_in_plan(self.queue.folder)
         self.queue.add([Submission(words=[command], **paths, **values)], priority)
 
     def tick(self, seconds=3):

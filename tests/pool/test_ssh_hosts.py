@@ -10,7 +10,7 @@ from tests.support.private_network import CODE, SOURCES
 from tests.support.ssh_hosts import processes, reboot, ssh_network
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
-RELEASE_0_16_1 = "558143ec"
+LAST_RELEASE = "9a2df94e"  # 0.23.0
 
 
 def check_run(desk, name, num_epochs):
@@ -133,36 +133,27 @@ def test_a_rented_machine_finishes_its_command_through_an_upgrade_and_then_shuts
         desk.wait_until((cloud.home / "off").exists)
 
 
-def test_an_upgrade_from_0_16_1_loses_no_job(tmp_path):
-    archive = ["git", "-C", SOURCES.parent, "archive", RELEASE_0_16_1, "src"]
+def test_an_upgrade_from_the_last_release_loses_no_job(tmp_path):
+    archive = ["git", "-C", SOURCES.parent, "archive", LAST_RELEASE, "src"]
     if (found := subprocess.run(archive, capture_output=True)).returncode:
         pytest.skip("This test needs the history of the repository.")
     subprocess.run(["tar", "-xC", tmp_path], input=found.stdout, check=True)
     with ssh_network(tmp_path, "laptop") as (desk, laptop):
         other = type(desk)(laptop)
         for each in (desk, other):
-            each.install("0.16.1", tmp_path / "src")
+            each.install("0.23.0", tmp_path / "src")
         desk.start_pool(listen=(at := f"{desk.host.address}:7391"))
         code = desk.pool.await_output(CODE)[1]
-        lender = laptop.start("join", code, "--at", at, "--stay", "--accept-code")
+        laptop.start("join", code, "--at", at, "--stay", "--accept-code")
         epochs = {"long": 40, "short": 12, "third": 1, "fourth": 1}
         for name, count in epochs.items():
             options = ["--max-devices", 1, "--priority", "high" if count > 1 else "low"]
             desk.run("submit", *options, "train", desk.job(name, count))
         desk.await_progress("long")
         desk.await_progress("short")
-        desk.install()
-        assert "restart the pool" in desk.run("queue")
-        desk.wait_until(lambda: desk.queue.find("third")[0].state == "running")
-        assert desk.queue.find("long")[0].state == "running"
-        desk.pool.process.terminate()
-        desk.pool.wait()
-        desk.start_pool(listen=at)
-        desk.wait_until(lambda: "laptop has Coterie 0.16.1" in desk.run("queue"))
-        lender.process.terminate()
-        lender.wait()
+        desk.install()  # The pool restarts, and the jobs' processes keep their code.
+        desk.wait_until(lambda: "laptop has Coterie 0.23.0" in desk.run("queue"))
         other.install()
-        lender = laptop.start("join", "--stay")
         desk.run("wait", *epochs)
         for name, count in epochs.items():
             check_run(desk, name, count)

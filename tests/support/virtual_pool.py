@@ -8,7 +8,9 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import secrets
 import sqlite3
+import sys
 import time
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
@@ -18,7 +20,7 @@ from types import SimpleNamespace
 from greenlet import getcurrent, greenlet
 
 from coterie.machine.processes import fork_client
-from coterie.pool import job_process, queued_run, running_jobs
+from coterie.pool import hosting, job_process, queued_run, running_jobs
 from coterie.pool.decision.eligibility import Site
 from coterie.pool.loop import PoolLoop
 from coterie.pool.port import Machine
@@ -26,8 +28,24 @@ from coterie.pool.queue import Queue, Submission
 from coterie.pool.run_claim import reserve_run
 from coterie.pool.running_jobs import RunningJobs
 from coterie.transport.pairing.assignments import AgentExit, DeviceState
+from coterie.workspaces.plan import Plan
+from coterie.workspaces.tree import name_of
 
 SAVE_EVERY_STEPS = 10
+
+
+def built_in_plan(folder: Path) -> str:
+    """Return the plan of a job that has no files, packages or variables, as a submission has it."""
+    plan = Plan(
+        id=secrets.token_hex(6),
+        kind="built-in",
+        python=sys.executable,
+        private_folder=str(folder / "private"),
+        store=str(folder / "workspaces"),
+        folder=name_of(folder),
+    )
+    plan.store_variables({})
+    return plan.model_dump_json()
 
 
 @dataclass
@@ -97,9 +115,10 @@ class VirtualPool:
         monkeypatch.setattr(os, "fsync", lambda descriptor: None)
         monkeypatch.setattr(fork_client, "start_process", self._start_process)
         monkeypatch.setattr(job_process, "send_signal", send_signal)
-        system = SimpleNamespace(getpid=lambda: getcurrent().pid, environ={})
+        system = SimpleNamespace(getpid=lambda: getcurrent().pid)
         monkeypatch.setattr(job_process, "os", system)
         monkeypatch.setattr(job_process.psutil, "boot_time", lambda: self._boot_s)
+        monkeypatch.setattr(hosting, "run_hosted", lambda queue, entry, at, keys, run: run())
         monkeypatch.setattr(queued_run, "train", self._train)
         monkeypatch.setattr(running_jobs, "dial", dial)
         monkeypatch.setattr(running_jobs, "_free_port", lambda host, port: port)
@@ -128,6 +147,7 @@ class VirtualPool:
         folder, claim = reserve_run(self.folder / "runs", name)
         self.num_steps[name] = num_steps
         paths = {"folder": str(self.folder), "run_folder": str(folder), "claim": claim}
+        paths["workspace"] = built_in_plan(self.queue.folder)
         return self.queue.add([Submission(**{"words": ["train"]} | paths | values)], priority)[0]
 
     def entry(self, name):

@@ -433,3 +433,16 @@ def test_a_named_pipe_is_named(is_away):
     job = Started(submit())
     os.mkfifo((job.enter() if is_away else job.folder) / "feed")
     assert "The named pipe feed was not delivered" in job.end()
+
+
+@needs_posix
+@pytest.mark.parametrize("missing", [[], [None]])
+def test_a_state_of_0_22_without_permissions_shows_only_real_changes(missing):
+    job = Started(submit())
+    path = job.home.path.with_suffix(".json")
+    state = json.loads(path.read_text())
+    state["initial"] = {name: item[:5] + missing for name, item in state["initial"].items()}
+    path.write_text(json.dumps(state))
+    write(job.home.path / job.home.plan.folder, {"model.pt": "weights"})
+    home = HomeWorkspace(job.home.plan, job.home.run, job.home.kept)
+    assert [*home.changes()] == [job.name("model.pt")]

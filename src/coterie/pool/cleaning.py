@@ -48,7 +48,7 @@ def clean(queue: Queue, entries: Sequence[Entry]) -> dict[int, str]:
 def _why_it_stays(entry: Entry) -> str:
     if not entry.ended_s:
         return "It has not ended. Cancel it first."
-    if entry.submission.workspace and entry.is_aborted:
+    if entry.is_aborted:
         home = hosting.home_of(entry)
         if not home.state.is_delivered and home.changes():
             return f"Some of its files are only in {home.path}. Resume it, or move that folder."
@@ -56,13 +56,11 @@ def _why_it_stays(entry: Entry) -> str:
 
 
 def _remove(queue: Queue, entry: Entry) -> bool:
-    submission = entry.submission
     with job_process.ending_lock(queue, entry):
         if not queue.get(entry.id).ended_s:
             return False
-        if submission.workspace:
-            hosting.delete_secrets(queue, entry)
-            hosting.home_of(entry).remove(keeps_links=False)
+        hosting.delete_secrets(queue, entry)
+        hosting.home_of(entry).remove(keeps_links=False)
         queue.remove(entry.id)
     shutil.rmtree(queue.job_folder(entry.id), ignore_errors=True)
     return True
@@ -127,12 +125,10 @@ def _delete_code(queue: Queue, run: Path, root: str, with_files: bool = False) -
     if any(Path(each).is_relative_to(code) for each in roots):
         return [code]
     mark = tree.item_at(code / JOB_MARK)
-    if not (mark or root):
-        return []
+    if mark is None:  # Only the mark's date tells the frozen files from the user's.
+        return [code] if root else []
 
     def is_frozen(name: str, item: Item) -> bool:
-        if mark is None:  # Release 0.16 copied only Python files, and ran scripts in the copy.
-            return name.endswith(".py")
         is_copied = roles.is_code(name, item) or roles.is_configuration(name, item)
         return is_copied and item.mtime_ns <= mark.mtime_ns
 

@@ -15,7 +15,6 @@ from coterie.pool.time_limit import forget_used_time
 from coterie.pool.versions import pool_problem
 from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE, find_run, is_run
 from coterie.runs.folder.run_lock import check_unused
-from coterie.runs.log.event_log import StoredEvents
 
 
 def resolve(queue: Queue, name: str, runs: Path) -> list[Entry] | Path:
@@ -91,8 +90,7 @@ def _retry(queue: Queue, entry: Entry) -> None:
 
     _check_retry(queue, entry)
     check_settings(entry)
-    if entry.submission.workspace:
-        reopen(entry)
+    reopen(entry)
     claim_again(entry.submission)
     forget_used_time(queue.job_folder(entry.id))
     cleared = dict.fromkeys(("is_cancelled", "is_stopping", "is_held", "is_reported"), False)
@@ -122,9 +120,3 @@ def _check_retry(queue: Queue, entry: Entry) -> None:
     if is_superseded(entry):
         raise JobError(f"Another run has used {submission.run_path}. Submit the job again.")
     check_unused(submission.run_path)
-    is_in_project = submission.is_script and not submission.workspace and log.is_file()
-    if is_in_project and any(e["kind"] == "said" or e.get("steps") for e in StoredEvents(log)):
-        raise JobError(
-            "Its script has already run without a workspace, and may have changed the project. "
-            "Check its files, and submit it again with --resume."
-        )

@@ -50,7 +50,6 @@ Result = tuple[int, str]
 
 def home_of(entry: Entry) -> HomeWorkspace:
     submission = entry.submission
-    assert submission.plan is not None
     return HomeWorkspace(submission.plan, submission.run_path, submission.files_path)
 
 
@@ -124,7 +123,7 @@ def _finish(queue: Queue, entry: Entry, host: WorkspaceHost, has_succeeded: bool
 
     def expect_loss() -> None:
         """Store a failure in advance, in case a reboot stops the background processes."""
-        is_awaited = any(d["job"] == entry.id and d.get("awaited") for d in queue.devices())
+        is_awaited = any(d["job"] == entry.id and d["awaited"] for d in queue.devices())
         if is_awaited and has_succeeded and home.plan.kind == "script" and not home.state.result:
             with host.lock:
                 home.state.result = (EXIT_FAILED, BACKGROUND_STOPPED)

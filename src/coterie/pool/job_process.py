@@ -11,7 +11,6 @@ import secrets
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -85,9 +84,8 @@ def start(
     folder = queue.job_folder(entry.id)
     shutil.rmtree(folder / KEYS_FOLDER, ignore_errors=True)
     write_key_files(folder / KEYS_FOLDER)
-    if workspace_port:
-        write_key_files(folder / WORKSPACE_KEYS)
-        (folder / WORKSPACE_KEYS / PORT_FILE).write_text(str(workspace_port), "ascii")
+    write_key_files(folder / WORKSPACE_KEYS)
+    (folder / WORKSPACE_KEYS / PORT_FILE).write_text(str(workspace_port), "ascii")
     if engine is not None:
         (folder / KEYS_FOLDER / ENGINE_FILE).write_text(engine.model_dump_json(), "utf-8")
     run_id = secrets.token_hex(8)
@@ -99,21 +97,21 @@ def start(
     project = entry.submission.folder
     try:
         plan = entry.submission.plan
-        python, variables = (
-            (plan.python, plan.variables()) if plan else (sys.executable, os.environ)
-        )
         log = folder / OUTPUT_FILE
-        return ModuleCommand(words, variables, log, python, project, is_detached=True).start(server)
+        command = ModuleCommand(
+            words, plan.variables(), log, plan.python, project, is_detached=True
+        )
+        return command.start(server)
     except (OSError, CoterieError) as error:
         _fail(queue, queue.get(entry.id), f"Cannot start the job: {error}")
         return None
 
 
 def workspace_access(queue: Queue, entry: Entry) -> WorkspaceAccess | None:
-    """Return how the pool's own machine reaches the workspace of a running job, if it has one."""
+    """Return how the pool's own machine reaches the workspace of a job, until it ends."""
     keys = queue.job_folder(entry.id) / WORKSPACE_KEYS
     files = {"port": PORT_FILE, "key": RUN_KEY_FILE, "own_token": TOKEN_FILE}
-    with suppress(FileNotFoundError):
+    with suppress(FileNotFoundError, ValueError):  # The port is 0 if none could be opened.
         values = {name: (keys / file).read_text("ascii") for name, file in files.items()}
         return WorkspaceAccess.model_validate(values)
     return None
@@ -185,6 +183,8 @@ def run(
     queue: Queue, job_id: int, run_id: str, listen: str, serve: Callable[[Sequence[str]], int]
 ) -> None:
     """Be the process of a job. `serve` runs a command line, and returns its exit code."""
+    from coterie.pool.hosting import run_hosted
+
     folder = queue.job_folder(job_id)
     with FileLock(folder / "lock"):
         await_own_pool(queue, job_id)
@@ -195,11 +195,10 @@ def run(
         try:
             renew_claim(entry.submission)
             work = partial(_work, entry, listen, folder, serve)
-            if access := workspace_access(queue, entry):
-                from coterie.pool.hosting import run_hosted
-
-                at = format_host_port(split_host_port(listen)[0], access.port)
-                work = partial(run_hosted, queue, entry, at, folder / WORKSPACE_KEYS, work)
+            keys = folder / WORKSPACE_KEYS
+            port = int((keys / PORT_FILE).read_text("ascii"))
+            at = format_host_port(split_host_port(listen)[0], port)
+            work = partial(run_hosted, queue, entry, at, keys, work)
             end = partial(_end_overdue, queue, entry)
             with limiting_time(folder, entry.submission.time_limit_s, end):
                 exit_code, text = work()
@@ -218,9 +217,7 @@ def run(
 
 def _end_overdue(queue: Queue, entry: Entry) -> None:
     reason = f"It has reached its time limit of {format_duration(entry.submission.time_limit_s)}"
-    if awaited := [
-        d["awaited"] for d in queue.devices() if d["job"] == entry.id and d.get("awaited")
-    ]:
+    if awaited := [d["awaited"] for d in queue.devices() if d["job"] == entry.id and d["awaited"]]:
         reason += f" while it waited for {awaited[0]}"
     remedy = "`coterie resume` gives it that time again."
     give_up(queue, entry, f"{reason}. {remedy}")
@@ -317,23 +314,21 @@ def _end_once(queue: Queue, entry: Entry, state: State, reason: str, was: State)
     expected = {"state": was} | ({"run_id": entry.run_id} if was == "running" else {})
     if not queue.update(entry.id, expected, state=was):
         return False
-    if entry.submission.workspace:
-        from coterie.pool import hosting
+    from coterie.pool import hosting
 
-        try:
-            notes = hosting.deliver_files(queue, entry, is_done=state == "done")
-        except OSError as error:
-            state = "failed"
-            notes = [f"Its files stay in {hosting.home_of(entry).path}: {error}"]
-        first, newline, rest = reason.partition("\n")  # Screens show only the first line.
-        reason = hide_values(" ".join([first, *notes]).strip() + newline + rest)
+    try:
+        notes = hosting.deliver_files(queue, entry, is_done=state == "done")
+    except OSError as error:
+        state = "failed"
+        notes = [f"Its files stay in {hosting.home_of(entry).path}: {error}"]
+    first, newline, rest = reason.partition("\n")  # Screens show only the first line.
+    reason = hide_values(" ".join([first, *notes]).strip() + newline + rest)
     if has_ended := queue.update(
         entry.id, expected, state=state, reason=reason, ended_s=time.time()
     ):
         shutil.rmtree(queue.job_folder(entry.id) / KEYS_FOLDER, ignore_errors=True)
         release_claim(entry.submission)
-        if entry.submission.workspace:
-            hosting.clean_up(queue, queue.get(entry.id))
+        hosting.clean_up(queue, queue.get(entry.id))
     return has_ended
 
 

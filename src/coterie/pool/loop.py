@@ -75,12 +75,12 @@ class PoolLoop:
                 each["pairing_id"],
                 each["is_own"],
                 -SILENCE_S,
-                Site(**each.get("site", {})),
+                Site(**each["site"]),
             )
-            for each in queue.fact("devices") or ()
+            for each in queue.devices()
         }
         # After a restart, the devices that were present get the time to report their work.
-        self._awaited = {each["name"] for each in queue.fact("devices") or () if each["is_present"]}
+        self._awaited = {each["name"] for each in queue.devices() if each["is_present"]}
 
     def assign(self, machine: Machine) -> list[Assignment] | None:
         """Record the devices of a machine and return their runs, or None before any decision."""
@@ -147,9 +147,9 @@ class PoolLoop:
             return None
         submission = entry.submission
         access = self._jobs.workspaces.get(entry.run_id)
-        if submission.workspace and not access:  # The job has just ended.
+        if access is None:  # The job has just ended.
             return None
-        if access and not report.is_own:
+        if not report.is_own:
             access = access.model_copy(update={"own_token": ""})
         paths = {"folder": submission.folder, "root": submission.root} if report.is_own else {}
         return Assignment(
@@ -187,10 +187,8 @@ class PoolLoop:
                 continue
             error = ended.error or f"Its agent has ended with code {ended.exit_code}."
             has_raised = ended.exit_code == EXIT_REFUSED and not self._jobs.progress(entry)
-            is_final = has_raised and entry.submission.is_script and entry.submission.plan
-            self._note_failure(
-                entry, name, error, ended.exit_code == EXIT_CANNOT_RUN or bool(is_final)
-            )
+            is_final = has_raised and entry.submission.plan.is_script
+            self._note_failure(entry, name, error, ended.exit_code == EXIT_CANNOT_RUN or is_final)
         for entry in (e for e in serving if e.submission.is_server or e.submission.is_batch):
             # A replica that cannot load its model does not exit.
             for name, (time_s, error) in self._jobs.measured(entry).refusals.items():
@@ -217,7 +215,7 @@ class PoolLoop:
         absent = [each for each in others if not self._is_present(self._reports[each])]
         others = [each for each in others if each not in absent]
         own = [each for each in exits if each in self._reports and self._reports[each].is_own]
-        if own and entry.submission.plan and entry.submission.is_script:
+        if own and entry.submission.plan.is_script:
             # What fails in its own environment does not wait for machines that are paused.
             barred = self._barred(entry)
             reports = {each: self._reports[each] for each in others if each not in barred}
@@ -315,7 +313,7 @@ class PoolLoop:
             others = [n for n, r in self._reports.items() if r.state.run_id != entry.run_id]
             if len(others) < len(self._reports):  # It may still be running on a silent machine.
                 return others
-        if submission.plan and submission.plan.obstacle:
+        if submission.plan.obstacle:
             return [name for name, report in self._reports.items() if not report.is_own]
         return []
 
@@ -412,8 +410,8 @@ class PoolLoop:
                     reason = why_excluded(wanted.on, sites, wanted.min_devices) or reason
                 measured = self._jobs.measured(entry)
                 errors = [f"On {name}: {error}" for name, error in self._avoided(entry).items()]
-                if (plan := entry.submission.plan) and plan.obstacle and self._barred(entry):
-                    errors.insert(0, f"It stays on the pool's machine. {plan.obstacle}")
+                if (obstacle := entry.submission.plan.obstacle) and self._barred(entry):
+                    errors.insert(0, f"It stays on the pool's machine. {obstacle}")
                 changes = {
                     "reason": " ".join([reason, *errors[-1:]]),
                     "fraction": measured.fraction,

@@ -11,7 +11,7 @@ from typing import Any
 
 from coterie.errors import format_size
 from coterie.pool.decision.eligibility import Site
-from coterie.pool.hosts.records import Hosts
+from coterie.pool.hosts.records import Host, Hosts
 from coterie.pool.queue import PRIORITIES, Entry, Queue
 from coterie.pool.versions import pool_problem
 from coterie.runs.log.event_text import aligned, format_duration, printable
@@ -48,11 +48,11 @@ def _device_rows(devices: Sequence[Row], hosts: Hosts, job_names: Mapping[int, s
     """Describe the devices, and the added machines that have not reported any yet."""
     added = {host.id: host for host in hosts.all()}
     unheard = added.keys() - {each["pairing_id"] for each in devices}
-    devices = [*devices, *(UNHEARD | {"name": added[id].name, "pairing_id": id} for id in unheard)]
+    devices = [*devices, *(_unheard_device(added[id]) for id in unheard)]
     rows: list[Row] = []
     for each in devices:
         host = added.get(each["pairing_id"])
-        note = Site(**each.get("site", {})).version_problem or each.get("unused_gpus", "")
+        note = Site(**each["site"]).version_problem or each["unused_gpus"]
         if host and not each["is_present"]:
             note = hosts.problem(host)
         row = {key: each[key] for key in ("name", *UNHEARD)} | {"job": job_names.get(each["job"])}
@@ -60,10 +60,14 @@ def _device_rows(devices: Sequence[Row], hosts: Hosts, job_names: Mapping[int, s
     return rows
 
 
+def _unheard_device(host: Host) -> Row:
+    return UNHEARD | {"name": host.name, "pairing_id": host.id, "site": {}, "unused_gpus": ""}
+
+
 def full_disks(queue: Queue, entries: Sequence[Entry]) -> list[str]:
     """Return a warning for each full disk to which the queue or these jobs write."""
     folders = [queue.folder, *(each.submission.run_path.parent for each in entries)]
-    folders += [Path(each.submission.plan.store) for each in entries if each.submission.plan]
+    folders += [Path(each.submission.plan.store) for each in entries]
     full: dict[int, Path] = {}
     for folder in dict.fromkeys(folders):
         with suppress(OSError):
@@ -91,7 +95,7 @@ def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
         "fraction": 1.0 if entry.state == "done" else entry.fraction,
         "eta_s": entry.eta_s if is_running else None,
         "reason": STOPPED.format(entry.name) if entry.shown_state == "stopped" else reason,
-        "is_in_background": any(each.get("awaited") for each in used),
+        "is_in_background": any(each["awaited"] for each in used),
         "url": entry.url if is_running and entry.url else None,
         "after": entry.submission.dependencies,
         "time_limit_s": entry.submission.time_limit_s,
@@ -102,7 +106,7 @@ def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
 
 def describe_awaited(devices: Sequence[Row]) -> str:
     """Name the processes that keep a job on these devices from ending, or return ""."""
-    places = [f"{each['awaited']} on {each['name']}" for each in devices if each.get("awaited")]
+    places = [f"{each['awaited']} on {each['name']}" for each in devices if each["awaited"]]
     return AWAITED.format(", and for ".join(places)) if places else ""
 
 

@@ -23,6 +23,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from coterie.errors import CoterieError, JobError
 from coterie.machine.host.identity import config_folder
+from coterie.migrations.queue import is_migrated, migrate_device, migrate_queue
 
 if TYPE_CHECKING:
     from coterie.workspaces.plan import Plan
@@ -30,7 +31,9 @@ if TYPE_CHECKING:
 FOLDER_VARIABLE = "COTERIE_POOL"
 PRIORITIES = {"low": -1, "normal": 0, "high": 1}
 BUSY_TIMEOUT_S = 60.0
-VERSION = 2  # A pool of version 1 would run newer jobs without their workspaces.
+# A job's process outlives an upgrade, and then records its end here. It rejects a higher version
+# and unknown columns in `jobs` or `details`, so further fields need a new table.
+VERSION = 2
 SCHEMA = f"""
 BEGIN IMMEDIATE;
 CREATE TABLE IF NOT EXISTS jobs (
@@ -44,13 +47,6 @@ CREATE INDEX IF NOT EXISTS active_jobs ON jobs (ended_s);
 CREATE TABLE IF NOT EXISTS turns (device TEXT, job INTEGER, from_s REAL, to_s REAL);
 CREATE INDEX IF NOT EXISTS open_turns ON turns (to_s);
 CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value TEXT);
-PRAGMA user_version = {VERSION};
-COMMIT;
-"""
-# Processes of earlier releases may still be running. They reject a higher version and new columns
-# in `jobs`, but ignore other tables, and the trigger records their ends too.
-ADDITIONS = """
-BEGIN IMMEDIATE;
 CREATE TABLE IF NOT EXISTS details (
     id INTEGER PRIMARY KEY, stop_cause TEXT, is_held INTEGER, is_reported INTEGER,
     num_retries INTEGER, url TEXT);
@@ -60,10 +56,10 @@ CREATE TABLE IF NOT EXISTS ends (
 CREATE TRIGGER IF NOT EXISTS record_end AFTER UPDATE OF ended_s ON jobs
 WHEN old.ended_s IS NULL AND new.ended_s IS NOT NULL
 BEGIN INSERT INTO ends VALUES (NULL, new.id, new.submission, new.state, new.reason); END;
+PRAGMA user_version = {VERSION};
 COMMIT;
 """
 DETAILS = ("stop_cause", "is_held", "is_reported", "num_retries", "url")
-EARLY_STOP = "The search has stopped it."  # Releases up to 0.20 know a pruned trial by this text.
 State = Literal["queued", "running", "done", "failed", "cancelled", "stopped early"]
 STOPPED_EARLY: Final = "stopped early"  # a trial that its search has given up
 
@@ -103,7 +99,7 @@ class Submission(BaseModel):
     is_command: bool = False  # whether the arguments of its job's script are a whole command line
     is_resumable: bool = False  # whether that command continues from the files that it has written
     is_on_one_machine: bool = False  # because its processes may read each other's files
-    workspace: str = ""  # its plan as JSON, which the jobs of release 0.16 lack
+    workspace: str = ""  # its plan as JSON, which it gets before it is queued
     after: int = 0  # the job that trains the model that this one uses
     model: str = ""  # the path of that model
     on: list[str] = []  # the only machines or devices that it may use
@@ -119,8 +115,8 @@ class Submission(BaseModel):
         return sorted({self.after, *self.after_jobs} - {0})
 
     @property
-    def plan(self) -> Plan | None:
-        return _parse_plan(self.workspace) if self.workspace else None
+    def plan(self) -> Plan:
+        return _parse_plan(self.workspace)
 
     @property
     def is_unchosen(self) -> bool:
@@ -221,10 +217,9 @@ class Queue:
                     raise CoterieError(
                         f"A newer version of Coterie has written {self.path}. Upgrade Coterie."
                     )
-                if not version:
+                if not is_migrated(connection):  # This includes a new queue.
                     connection.executescript(SCHEMA)
-                if not connection.execute("PRAGMA table_info(ends)").fetchall():
-                    connection.executescript(ADDITIONS)
+                    migrate_queue(connection, self.folder)
                 yield connection
         except (OSError, sqlite3.Error) as error:
             raise CoterieError(
@@ -243,12 +238,7 @@ class Queue:
             "VALUES (:text, :priority, :now_s, :now_s)"
         )
         values = {"priority": priority, "now_s": time.time()}
-        has_old_job = any(
-            e.state == "running" and not e.submission.workspace for e in self.active()
-        )
         with self.connect() as connection:
-            if not has_old_job:  # A process of release 0.16 could no longer record its end.
-                connection.execute(f"PRAGMA user_version = {VERSION}")
             ids = [
                 connection.execute(statement, values | {"text": each.model_dump_json()}).lastrowid
                 for each in submissions
@@ -331,7 +321,7 @@ class Queue:
 
     def devices(self) -> list[dict[str, Any]]:
         """Return what the pool has last stored about its devices."""
-        return self.fact("devices") or []
+        return [migrate_device(each) for each in self.fact("devices") or ()]
 
     def set_fact(self, name: str, value: object) -> None:
         with self.connect() as connection:
@@ -368,9 +358,6 @@ class Queue:
 def _entry(row: dict[str, Any]) -> Entry:
     if row["stop_cause"]:
         row["stop_cause"] = StopCause(row["stop_cause"])
-    elif row["is_cancelled"] and row["reason"]:  # An earlier release has stored only the text.
-        is_pruned = row["reason"].startswith(EARLY_STOP)
-        row["stop_cause"] = StopCause.PRUNED if is_pruned else StopCause.FAILED
     row["submission"] = _parse(row["submission"])
     return Entry(**{name: value for name, value in row.items() if value or name not in DETAILS})
 

@@ -55,9 +55,7 @@ def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple
     job = in_pool(submitted, entry.num_awaited)
     job = job.model_copy(update={"listen": listen, "keys_folder": str(keys)})
     if engine is not None:  # The job starts its agents itself.
-        plan = entry.submission.plan
-        if plan:
-            engine = _with_consent(engine, plan)
+        engine = _with_consent(engine, entry.submission.plan)
         agents = job.agents.model_copy(update={"local": entry.num_awaited, "remote": 0})
         job = job.model_copy(update={"agents": agents, "engine": engine, "keys_folder": None})
     try:
@@ -90,7 +88,7 @@ def _record_interruption(folder: Path) -> None:
 
 def _run_folder(entry: Entry) -> Path:
     submission = entry.submission
-    if submission.plan and submission.plan.roots:  # The job's working folder is its workspace.
+    if submission.plan.roots:  # The job's working folder is its workspace.
         return submission.run_path
     return Path(submission.run_folder)
 
@@ -117,7 +115,7 @@ def _prepare(entry: Entry) -> Path | None:
     if (folder / EVENTS_FILE).exists():
         if not _has_results(folder, entry.submission.is_script):
             delete_run(folder)
-        elif entry.submission.is_script and entry.submission.workspace:
+        elif entry.submission.plan.is_script:
             check_unused(folder)  # Its log stays with the files of the interrupted attempt.
             aside = reserve_folder(entry.submission.files_path, ".interrupted-run")
             aside.rmdir()

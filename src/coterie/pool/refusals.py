@@ -67,10 +67,10 @@ def why_not_on(devices: Sequence[Mapping[str, Any]], frozen: Frozen) -> str:
             f"{plan.obstacle} To run it here, remove --on."
         )
     names = " or ".join(dict.fromkeys(each["name"] for each in devices))
-    if plan.kind == "command" and not any(each.get("accepts_code", True) for each in devices):
+    if plan.kind == "command" and not any(each["accepts_code"] for each in devices):
         return f"{names} runs no commands. Let it join with --accept-code, or remove --on."
     needed = plan.divide(frozen.project).needed
-    if needed and not any(each.get("has_files", True) for each in devices):
+    if needed and not any(each["has_files"] for each in devices):
         problem = f"This job might read {plan.shown(needed)}, which {names} does not have."
         if plan.inputs:
             return f"{problem} {plan.how_to_send}"

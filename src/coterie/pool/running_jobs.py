@@ -106,8 +106,9 @@ class RunningJobs:
         free = (_free_port(host, port) for port in ports if port not in taken_ports)
         for entry, num_awaited in starting:
             port = next(filter(None, free), 0) or _free_port(host, 0)
-            workspace_port = port if entry.submission.is_command else 0
-            if entry.submission.workspace and not workspace_port:
+            if entry.submission.is_command:  # It has no run that listens.
+                workspace_port = port
+            else:
                 workspace_port = next(filter(None, free), 0) or _free_port(host, 0)
             self._steps[entry.id] = self.progress(entry)
             engine = (engines or {}).get(entry.id)

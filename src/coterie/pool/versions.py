@@ -64,7 +64,7 @@ def environment_problem(entry: Entry, is_replaced: bool) -> str:
     if is_replaced:
         return "It waits until the pool has restarted with the installed version of Coterie."
     plan = entry.submission.plan
-    if plan is None or is_own_python(plan.python):
+    if is_own_python(plan.python):
         return ""
     version = _version_in(plan.python, time.monotonic() // RECHECK_S)
     if version and differs(version):

@@ -16,6 +16,7 @@ from pydantic import BaseModel
 
 from coterie.errors import JobError
 from coterie.machine.files.atomic_file import atomic_write
+from coterie.migrations.workspaces import migrate_state
 from coterie.runs.folder.find_run import OWN_FILES, reserve_folder
 from coterie.runs.folder.written_files import RECORDS_FOLDER, RUN_ENTRIES, key_of
 from coterie.transport.fetch.files import link_or_copy
@@ -94,7 +95,8 @@ class HomeWorkspace:
         self._state_path = self.path.with_suffix(".json")
         self.state = State()
         with suppress(FileNotFoundError):
-            self.state = State.model_validate(json.loads(self._state_path.read_bytes()))
+            stored = json.loads(self._state_path.read_bytes())
+            self.state = State.model_validate(migrate_state(stored, self.path))
 
     def save(self) -> None:
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

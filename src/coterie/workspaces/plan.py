@@ -13,19 +13,11 @@ from pydantic import BaseModel
 
 from coterie.errors import JobError
 from coterie.machine.files.atomic_file import atomic_write
+from coterie.migrations.workspaces import name_in_job
 from coterie.transport.fetch.shared_folder import name_files
 from coterie.workspaces import roles
 from coterie.workspaces.packages import Packages
-from coterie.workspaces.tree import (
-    Item,
-    Tree,
-    is_quoted,
-    is_within,
-    name_of,
-    parents_of,
-    path_of,
-    quoted_name,
-)
+from coterie.workspaces.tree import Item, Tree, is_within, name_of, parents_of, path_of
 
 FOLDER_VARIABLE = "COTERIE_WORKSPACES"
 OUTSIDE = ".outside"  # holds files by their whole names, in a folder that mirrors the project
@@ -97,9 +89,8 @@ class Plan(BaseModel, frozen=True):
         )
 
     def name_of(self, path: str | Path) -> str:
-        """Return the name of a path. A stored job keeps the form of names that its files have."""
-        name = name_of(path)
-        return quoted_name(name) if is_quoted(self.folder) else name
+        """Return the name that a path has in this job."""
+        return name_in_job(name_of(path), self.folder)
 
     def relative(self, name: str) -> str:
         """Return a file's path relative to the job's working folder."""

@@ -15,12 +15,12 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
-from urllib.parse import quote, unquote
 
 from coterie.config.project_files import ENVIRONMENT_MARKS, PACKAGE_FOLDERS, TOOL_FOLDERS
 from coterie.errors import JobError
 from coterie.machine import windows
 from coterie.machine.files.shared_reads import copy_shared
+from coterie.migrations.workspaces import current_drive_name
 from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE
 from coterie.runs.folder.written_files import JOINED_FOLDER
 
@@ -28,7 +28,6 @@ LINKS_FILE = ".coterie-links"  # records the hard links that stand for symbolic 
 SKIPPED = ("__pycache__", JOINED_FOLDER, LINKS_FILE)
 MAX_MERGED_BYTES = 64 << 20
 JOB_MARK = ".coterie-job"  # in the folders with a job's code and files
-QUOTED_DRIVE = re.compile(r"[A-Za-z]%3A(/|$)|%5C%5C")
 SNAPSHOT_NAME = re.compile(r".+\.code(-\d+)?")
 TOOL_MARKS = {*ENVIRONMENT_MARKS, JOB_MARK, "queue.sqlite"}
 
@@ -41,7 +40,7 @@ class Item(NamedTuple):
     mtime_ns: int = 0
     inode: int = 0
     is_executable: bool = False
-    mode: int | None = None  # the permissions, which Windows and the states of release 0.22 lack
+    mode: int | None = None  # the permissions, which links and all entries on Windows lack
 
     @property
     def stamp(self) -> str:
@@ -83,21 +82,9 @@ def name_of_drive(drive: str) -> str:
 
 
 def drive_of(first: str) -> str:
-    """Return the drive for which the first part of a name stands, also in its quoted form."""
-    if is_quoted(first):
-        return unquote(first)
+    """Return the drive for which the first part of a name stands."""
+    first = current_drive_name(first)
     return f"{first}:" if len(first) == 1 else first.replace("+", "\\")
-
-
-def is_quoted(name: str) -> bool:
-    """Check for a name as releases up to 0.22 stored it on Windows, such as `C%3A/project`."""
-    return bool(QUOTED_DRIVE.match(name))
-
-
-def quoted_name(name: str) -> str:
-    """Return a name as releases up to 0.22 stored it on Windows."""
-    first, slash, rest = name.partition("/")
-    return quote(drive_of(first), safe="") + slash + rest
 
 
 def is_within(name: str, folders: Iterable[str]) -> bool:
@@ -214,12 +201,8 @@ def _has_code(path: str, entries: Iterable[str]) -> bool:
 def changes(before: Tree, now: Tree) -> dict[str, Item | None]:
     """Return the deleted entries as None, and then the new and changed ones, in a usable order."""
     deleted = dict.fromkeys(sorted(before.keys() - now.keys(), reverse=True))
-    changed = {n: i for n, i in now.items() if i.kind != "tool" and not _is_same(before.get(n), i)}
+    changed = {n: i for n, i in now.items() if i.kind != "tool" and before.get(n) != i}
     return deleted | changed
-
-
-def _is_same(before: Item | None, now: Item) -> bool:
-    return before is not None and before[:-1] == now[:-1] and before.mode in (None, now.mode)
 
 
 def is_extended(path: Path, other: Path, before: Item) -> bool:

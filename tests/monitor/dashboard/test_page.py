@@ -11,6 +11,7 @@ from coterie.pool.dashboard import DashboardQueue
 from coterie.pool.queue import Queue, Submission
 from coterie.runs.folder.run_lock import exclusive_use
 from tests.support.dashboard import TOKEN, append, dashboard_of, event, stored_run, unequal_run
+from tests.support.virtual_pool import built_in_plan
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 TIMEOUT_MS = 120_000
@@ -135,8 +136,9 @@ def test_best_score_learning_rate_settings_and_runs_are_shown(page, url, tmp_pat
 def test_the_queue_links_to_runs_of_other_projects_and_stop_cancels_a_job(page, tmp_path):
     queue = Queue(tmp_path / "pool")
     projects = [tmp_path / name for name in ("here", "<em>there")]
+    values = {"words": ["train", "s3cret"], "run_folder": "runs/net"}
     submissions = [
-        Submission(words=["train", "s3cret"], folder=str(each), run_folder="runs/net")
+        Submission(folder=str(each), workspace=built_in_plan(queue.folder), **values)
         for each in projects
     ]
     queue.add(submissions, 0)

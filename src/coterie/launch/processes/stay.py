@@ -515,8 +515,6 @@ class StayingMachine:
         )
 
         def start() -> Process:
-            if assignment.workspace is None:
-                return launch(arguments)
             session = self._open_session(poller, assignment.run_id, assignment.workspace, name)
             num_threads = self._num_threads(owner)
             return VisitingProcess(session, arguments, num_threads, launch, assignment.is_script)

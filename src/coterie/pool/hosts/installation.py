@@ -19,6 +19,7 @@ from packaging.requirements import Requirement
 import coterie
 from coterie.errors import JobError
 from coterie.machine.host.identity import machine_id
+from coterie.pool.decision.eligibility import Site
 from coterie.pool.hosts import ssh
 from coterie.pool.hosts.records import Host, Hosts
 from coterie.pool.hosts.tunnels import find_tunnel
@@ -58,7 +59,7 @@ def complete(queue: Queue, wanted: Host) -> Host:
                 f"{known.destination} is already in the pool as {known.name}. Choose the name with "
                 f"--name, or first run: coterie pool remove {known.name}"
             )
-    paired = [each for each in queue.devices() if not each.get("site", {}).get("host")]
+    paired = [each for each in queue.devices() if not Site(**each["site"]).host]
     if any(each["name"] == wanted.name for each in paired):
         raise JobError(f"The pool already has a machine named {wanted.name}. Add --name NAME.")
     folder = f"{wanted.folder or DEFAULT_FOLDER}/pool-{wanted.id}"

@@ -18,7 +18,7 @@ from coterie.config.installed import require_package
 from coterie.config.job import Job, dump_job, parse_queued_job
 from coterie.errors import JobError
 from coterie.pool import job_process
-from coterie.pool.queue import EARLY_STOP, STOPPED_EARLY, Entry, Queue, StopCause
+from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, StopCause
 from coterie.pool.sweeps.results import Scores, metric_of, read_scores
 from coterie.pool.sweeps.space import Axis, Settings, Space
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -173,7 +173,8 @@ class Sweeps:
             is_open = is_early and not entry.is_cancelled and _has_equal_length(entry, space)
             if is_open and is_poor(space, best, tried, each.scores):
                 reason = f"Its {best.metric} was behind the median of the finished trials."
-                job_process.cancel(self.queue, entry, StopCause.PRUNED, f"{EARLY_STOP} {reason}")
+                reason = f"The search has stopped it. {reason}"
+                job_process.cancel(self.queue, entry, StopCause.PRUNED, reason)
         num_free = max(1, num_devices // trials[0].submission.min_devices)
         num_free -= sum(not (each.ended_s or each.is_cancelled or each.is_held) for each in chosen)
         unchosen = [e for e in trials if e.submission.is_unchosen and not (e.ended_s or e.is_held)]

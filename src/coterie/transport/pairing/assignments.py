@@ -57,7 +57,7 @@ class Assignment(BaseModel):
     is_language_model: bool = False  # whether its agents import transformers
     is_script: bool = False  # whether the job includes the processes that it leaves running
     agent: Name | None = None  # the device's name in the pool, which the pool's port fills in
-    workspace: WorkspaceAccess | None = None  # Jobs of release 0.16 have none.
+    workspace: WorkspaceAccess
     num_devices: int = 1  # of this machine, which one process uses together
     # Only the pool's own machine receives and follows these paths.
     folder: str = ""  # the working folder

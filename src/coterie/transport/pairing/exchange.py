@@ -93,10 +93,13 @@ class Identity(BaseModel):
 
     name: Name
     machine_id: Hex = ""  # of the folder with the pairings, which machines may share
-    key_id: Hex = ""  # of the machine's own key; empty in pairings of releases before 0.9
+    key_id: Hex = ""  # of the machine's own key; the pool's own and added machines state none
 
     def replaces(self, earlier: Identity) -> bool:
-        """Check whether this is the same user on the same machine, whatever its name is now."""
+        """Check whether this is the same user on the same machine.
+
+        A machine's key identifies it whatever its name is now. Without a key, its name does.
+        """
         is_same = self.key_id == earlier.key_id if earlier.key_id else self.name == earlier.name
         return is_same and self.machine_id == earlier.machine_id
 

@@ -18,13 +18,13 @@ from coterie.errors import JoinError
 from coterie.machine.compute.gpu_use import YIELD_ABOVE
 from coterie.machine.files.file_locks import lock
 from coterie.machine.host.identity import config_folder, machine_id
+from coterie.migrations.pairings import migrate_pairing
 from coterie.transport.control.keys import write_secret
 from coterie.transport.pairing.codes import Code
 from coterie.transport.pairing.exchange import Hex, Identity
 from coterie.transport.pairing.tls import PinnedKeys
 
 MAX_REDEEMED = 50
-MIN_SECRET_BYTES = 32
 Role = Literal["owner", "agent"]  # of the other machine
 
 
@@ -149,17 +149,10 @@ class PairingStore:
 
 
 def _read_pairing(path: Path) -> StoredPairing:
-    """Read a pairing, and convert one that holds a shared secret, as releases before 0.9 wrote.
-
-    Both sides derive the same keys from the secret, so they need not be upgraded at the same time.
-    """
-    fields = json.loads(path.read_bytes())
-    if not isinstance(fields, dict) or "keys" in fields:
-        return StoredPairing.model_validate(fields)
-    if len(secret := bytes.fromhex(str(fields.get("secret", "")))) < MIN_SECRET_BYTES:
-        raise ValueError("The pairing has no secret.")
-    keys = PinnedKeys.derive(secret, is_run=fields.get("role") == "agent")
-    pairing = StoredPairing.model_validate({**fields, "keys": keys})
-    with suppress(OSError):  # In a read-only folder, it is converted each time.
-        write_secret(path, pairing.model_dump_json())
+    stored = json.loads(path.read_bytes())
+    current = migrate_pairing(stored, PinnedKeys.derive)
+    pairing = StoredPairing.model_validate(current)
+    if current != stored:
+        with suppress(OSError):  # In a read-only folder, it is migrated each time.
+            write_secret(path, pairing.model_dump_json())
     return pairing
