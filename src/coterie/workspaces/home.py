@@ -68,6 +68,11 @@ def earlier_outputs(plan: Plan) -> set[str]:
     return {*_unchanged(_read_ledger(plan))}
 
 
+def _read_state(workspace: Path) -> State:
+    stored = json.loads(workspace.with_suffix(".json").read_bytes())
+    return State.model_validate(migrate_state(stored, workspace))
+
+
 def _ledger_path(plan: Plan) -> Path:
     return Path(plan.store, f"project-{key_of(plan.roots[0])}.json")
 
@@ -95,8 +100,7 @@ class HomeWorkspace:
         self._state_path = self.path.with_suffix(".json")
         self.state = State()
         with suppress(FileNotFoundError):
-            stored = json.loads(self._state_path.read_bytes())
-            self.state = State.model_validate(migrate_state(stored, self.path))
+            self.state = _read_state(self.path)
 
     def save(self) -> None:
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -234,7 +238,7 @@ class HomeWorkspace:
 
     def _is_running(self, job: str) -> bool:
         with suppress(OSError, ValueError):
-            return not json.loads(self.path.with_name(f"{job}.json").read_bytes())["is_delivered"]
+            return not _read_state(self.path.with_name(job)).is_delivered
         return False
 
     def _open_folders_above(self, name: str) -> None:
