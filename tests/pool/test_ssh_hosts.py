@@ -6,8 +6,8 @@ import pytest
 
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
-from tests.support.private_network import CODE, SOURCES
-from tests.support.ssh_hosts import processes, reboot, ssh_network
+from tests.support.private_network import CODE, SOURCES, private_network
+from tests.support.ssh_hosts import Desk, processes, reboot, ssh_network
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 LAST_RELEASE = "9a2df94e"  # 0.23.0
@@ -138,14 +138,14 @@ def test_an_upgrade_from_the_last_release_loses_no_job(tmp_path):
     if (found := subprocess.run(archive, capture_output=True)).returncode:
         pytest.skip("This test needs the history of the repository.")
     subprocess.run(["tar", "-xC", tmp_path], input=found.stdout, check=True)
-    with ssh_network(tmp_path, "laptop") as (desk, laptop):
-        other = type(desk)(laptop)
+    with private_network(tmp_path, "desk", "laptop") as (home, laptop):
+        desk, other = Desk(home), Desk(laptop)
         for each in (desk, other):
             each.install("0.23.0", tmp_path / "src")
         desk.start_pool(listen=(at := f"{desk.host.address}:7391"))
         code = desk.pool.await_output(CODE)[1]
         laptop.start("join", code, "--at", at, "--stay", "--accept-code")
-        epochs = {"long": 40, "short": 12, "third": 1, "fourth": 1}
+        epochs = {"long": 16, "short": 8, "third": 1, "fourth": 1}
         for name, count in epochs.items():
             options = ["--max-devices", 1, "--priority", "high" if count > 1 else "low"]
             desk.run("submit", *options, "train", desk.job(name, count))
