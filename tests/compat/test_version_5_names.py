@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import coterie
-from coterie.config.job import load_job
+from coterie.config.job import load_job, parse_job
 from coterie.monitor.settings import read_settings
 from coterie.runs.checkpoints.manifest import read_meta
 from coterie.runs.folder.job_runs import JobRuns
@@ -38,7 +38,7 @@ def test_a_stored_job_equals_its_file_with_current_names(name):
 
     [checkpoint] = run.glob("checkpoints/*")
     meta = read_meta(checkpoint)[1]
-    assert meta["job"]["task"] == stored.task.model_dump(by_alias=True, mode="json")
+    assert parse_job(meta["job"]).task == stored.task
     assert meta["job"]["strategy"] == job.strategy
 
 
