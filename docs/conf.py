@@ -25,6 +25,7 @@ html_copy_source = False
 default_role = "code"
 myst_heading_anchors = 3
 autodoc_member_order = "bysource"
+autodoc_mock_imports = ["ray"]  # The manual builds without the extras.
 autodoc_typehints = "none"
 napoleon_use_ivar = True
 

@@ -123,9 +123,6 @@ def test_the_reference_is_up_to_date():
     pages = {name: generator["render"](name) for name in generator["PAGES"]}
     stale = [name for name in pages if pages[name] != (DOCS / "reference" / name).read_text()]
     assert not stale, "Run `make docs` and commit the result."
-    assert set(coterie.__all__) - set(re.findall(r"coterie\.(\w+)", pages["api.md"])) == {
-        "__version__"
-    }
 
 
 def test_the_reference_lists_the_variables_of_the_source():

@@ -12,7 +12,7 @@ task:
   model: {call: pretrained:language_model, with: {name: distilbert/distilgpt2}}
   train: pretrained:train_text
   test: pretrained:held_out_text
-  loss: coterie.tasks.outputs:own_loss  # use the loss that the model returns
+  loss: coterie:own_loss  # use the loss that the model returns
 
 optimizer: {call: torch.optim:AdamW, with: {lr: 0.0001, fused: true}}
 batch: 12

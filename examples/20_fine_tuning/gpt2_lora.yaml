@@ -9,7 +9,7 @@ task:
   model: {call: pretrained:lora_model, with: {name: distilbert/distilgpt2, rank: 8}}
   train: pretrained:train_text
   test: pretrained:held_out_text
-  loss: coterie.tasks.outputs:own_loss
+  loss: coterie:own_loss
 
 optimizer: {call: torch.optim:AdamW, with: {lr: 0.001, fused: true}}
 batch: 12

@@ -9,7 +9,7 @@ task:
   model: {call: pretrained:image_model, with: {name: facebook/dinov2-small}}
   train: pretrained:Clothes
   test: {call: pretrained:Clothes, with: {part: t10k, num_images: 500}}
-  loss: coterie.tasks.outputs:own_loss
+  loss: coterie:own_loss
   metrics: {accuracy: pretrained:accuracy}
 
 optimizer: {call: torch.optim:AdamW, with: {lr: 0.00002, fused: true}}

@@ -27,7 +27,8 @@ ACTING = 0  # whether it is the player's turn
 REWARD = 1  # the player's reward in the last step, even if it did not act
 TERMINATED = 2  # whether the player's episode terminated in that step
 TRUNCATED = 3  # whether it was truncated in that step
-FIRST_SEEN = 4  # the first column of the player's observation
+FIRST_SEEN = 4
+"""The first column of a player's observation in the table that a game returns."""
 
 
 def seen_columns(spaces: Spaces) -> slice:
