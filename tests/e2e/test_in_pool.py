@@ -104,10 +104,10 @@ class Moves:
         with socket.create_server(("127.0.0.1", 0)) as free:
             self.endpoint = f"127.0.0.1:{free.getsockname()[1]}"
 
-    def start(self, path, *words):
+    def start(self, *words):
         options = ("--agents", 0, "--listen", self.endpoint, "--keys", "keys", "--ship")
         in_pool = ("--set", "agents.in_pool=true", "--runs", self.desk.runs)
-        return self.desk.start("up", path, *options, *in_pool, *words)
+        return self.desk.start("up", *options, *in_pool, *words)
 
     def start_script(self, text):
         (self.desk.folder / "small.py").write_text(text)
@@ -243,7 +243,7 @@ def test_a_run_that_was_stopped_at_its_last_step_finishes(desk, is_script):
     run.terminate()
     assert desk.finish(run).code == 130
     num_steps = moves.logged("summary")[-1]["steps"]
-    run = moves.start(path, "--continue", "--set", f"until.steps={num_steps}")
+    run = moves.start("--continue", "--set", f"until.steps={num_steps}", path)
     moves.join("own")
     end = desk.finish(run)
     assert end.code == 0, end.err

@@ -28,7 +28,7 @@ class Restriction:
     reason: str
     remedy: str = _REMOVE
     kind: str = ""  # a plural noun phrase, such as "Federated jobs"
-    is_ignored: bool = False  # such jobs ran in earlier releases, so they only get a warning
+    is_ignored: bool = False  # whether such a job runs with a warning, instead of being refused
     applies: Condition | None = None  # None if the job alone does not tell
 
     def message(self, detail: str = "") -> str:

@@ -10,12 +10,13 @@ from coterie.cli.training import train
     [
         ("train.py --memory 4", "--memory 4", ""),
         ("train.py --exact", "--exact", "--exact is passed to the script"),
-        ("train.py --seed 1", "", "--seed is read by Coterie"),
+        ("train.py --seed 1", "--seed 1", ""),
         ("--exact -- train.py --seed 1", "--seed 1", ""),
-        ("train.py --wait 2", "", ""),
+        ("train.py --wait=2", "--wait=2", "--wait is passed to the script"),
+        ("--runs runs.py --wait 2 train.py", "", ""),
     ],
 )
-def test_up_takes_no_option_from_a_script_silently(words, passed, warning, tmp_path, monkeypatch):
+def test_everything_after_a_script_belongs_to_it(words, passed, warning, tmp_path, monkeypatch):
     jobs = []
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(train, "run_job", lambda job, *_, **__: jobs.append(job))

@@ -1,9 +1,8 @@
-"""Decides which of the options after a script belong to `coterie up`, and which to the script."""
+"""Gives everything after a script to that script, although `coterie up` also takes a job file."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from itertools import dropwhile, takewhile
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -11,42 +10,33 @@ import typer
 
 from coterie.cli.help_screen import Command
 
-# Earlier releases did not have these options, and therefore passed them to the script.
-LEFT_TO_SCRIPT = frozenset({"--epochs", "--exact", "--memory", "--ranks"}).union(
-    {"--invite", "--share-data", "--no-share-data", "--backup-on", "--no-encrypt", "--device"},
-    {"--keep-samples", "--engine", "--ray-address", "--input", "--env", "--secret"},
-)
 COMMON_IN_SCRIPTS = frozenset({"--epochs", "--seed"})  # Libraries often define these for them.
 
 
 class UpCommand(Command):
-    """Leaves some options that follow a script to that script, and warns about unclear ones."""
+    """Reads options before a script, as `coterie run` does, and on both sides of a job file."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        own_words = takewhile(lambda word: word != "--", args)
-        script, *words = [*dropwhile(lambda word: not word.endswith(".py"), own_words)] or [""]
-        names = (name for each in self.params for name in (*each.opts, *each.secondary_opts))
-        known = {name for name in names if name.startswith("--")}
-        options = known.intersection(word.partition("=")[0] for word in words)
-        ctx.meta[__name__] = options & LEFT_TO_SCRIPT
-        for text in _warnings(Path(script), options):
-            typer.echo(f"Warning: {text}", err=True)
+        # Only the parser can find the script, because an option's value may also end in `.py`.
+        ctx.allow_interspersed_args = False
+        values, _, _ = self.make_parser(ctx).parse_args(list(args))
+        path = str(values.get("path"))
+        if not path.endswith(".py"):
+            ctx.allow_interspersed_args = True
+        elif "--" not in args:
+            for option in self._misplaced_options(Path(path), values["args"] or ()):
+                text = f"{option} is passed to the script. To give it to Coterie, put it first."
+                typer.echo(f"Warning: {text}", err=True)
         return super().parse_args(ctx, args)
 
-    def get_params(self, ctx: Any) -> list[Any]:
-        left = ctx.meta.get(__name__, set())
-        params = super().get_params(ctx)
-        return [each for each in params if left.isdisjoint(each.opts + each.secondary_opts)]
-
-
-def _warnings(script: Path, options: Collection[str]) -> Iterator[str]:
-    try:
-        source = script.read_text("utf-8", errors="replace")
-    except OSError:  # The command reports that itself.
-        return
-    for option in sorted(options):
-        is_in_script = option in COMMON_IN_SCRIPTS or option in source
-        if option in LEFT_TO_SCRIPT and not is_in_script:
-            yield f"{option} is passed to the script. To give it to Coterie, put it first."
-        elif option not in LEFT_TO_SCRIPT and is_in_script:
-            yield f"{option} is read by Coterie. To pass it on, put -- before the script."
+    def _misplaced_options(self, script: Path, words: Iterable[str]) -> Iterator[str]:
+        """Yield Coterie's options among a script's arguments that the script does not mention."""
+        try:
+            source = script.read_text("utf-8", errors="replace")
+        except OSError:  # The command reports that itself.
+            return
+        own = {name for each in self.params for name in (*each.opts, *each.secondary_opts)}
+        given = {word.partition("=")[0] for word in words if word.startswith("--")}
+        for option in sorted((own & given) - COMMON_IN_SCRIPTS):
+            if option not in source:
+                yield option

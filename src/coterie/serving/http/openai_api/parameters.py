@@ -108,7 +108,7 @@ class ChatParameters(GenerationParameters):
             self.decoding(max_tokens, self.top_logprobs if self.logprobs else None),
             self.reasoning_effort,
             self.chat_template_kwargs,
-            # Without these settings, programs may rely on finding the thoughts in the text.
+            # A client that sends none of these settings may only read the text of the message.
             separates_reasoning=schema is not None or any(settings) or self.separate_reasoning,
             continues=self.continue_final_message,
         )
