@@ -63,6 +63,7 @@ API = {
     "Your own loop": "join shared_dataset scripts.user_loop.api.ScriptAgent:*",
     "Tasks": "Supervised MultiTask:alone Prototypes Autoencoder:anomaly Contrastive:embed Clusters "
     "KMeans GaussianMixture PerCentre tasks.tabular.network tasks.optimizers.fine_tuning_adamw",
+    "Augmentations": within("tasks.unsupervised.views", "by_shape vectors series images"),
     "Multi-task learning": " ".join(
         [
             within(
