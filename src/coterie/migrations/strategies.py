@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 
 _RECIPES = {
@@ -19,6 +20,7 @@ _ARGUMENTS = (
 )
 
 
+@functools.lru_cache(maxsize=256)  # A long log repeats a few strategies in very many events.
 def migrate_strategy(text: str) -> str:
     """Return a recipe, a chain or a part of a chain with today's names.
 

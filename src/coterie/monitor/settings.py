@@ -28,7 +28,7 @@ def read_settings(folder: Path) -> Settings:
     """Read a run's job file, or the settings in the first event of a script that ran alone."""
     if (job_file := folder / "job.yaml").exists():
         job = read_job_values(job_file)
-        with suppress(JobError):  # Fill in the defaults of keys that an earlier release lacked.
+        with suppress(JobError):  # A key that the file leaves out is compared by its default.
             job = parse_job(job).model_dump(by_alias=True, mode="json")
         return flatten_job(job)
     first = next(follow(folder / EVENTS_FILE, until=lambda: True), {})
