@@ -1,4 +1,4 @@
-"""SmolLM2's real weights train and generate on each card. Tiny random models hide overflows."""
+"""SmolLM2's real weights train and generate on three cards. Tiny random models hide overflows."""
 
 from pathlib import Path
 
@@ -35,7 +35,8 @@ def trials(tmp_path_factory):
         yield with_reference
 
 
-@pytest.mark.parametrize("card", ["T4", "4090", "H100", "Mac"])
+# A 4090 computes in the same types as an H100, and test_cards.py covers its attention.
+@pytest.mark.parametrize("card", ["T4", "H100", "Mac"])
 def test_a_real_model_gives_the_results_of_the_cpu(gpu, trials, card):
     gpu.configure(**CARDS[card])
     trial = trials()

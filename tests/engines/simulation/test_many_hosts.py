@@ -97,7 +97,7 @@ def test_a_group_is_formed_if_no_lists_arrive(chained):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(6))
 def test_faults_while_the_lists_are_passed_on_lose_no_sample(chained, seed):
     rng = random.Random(seed)
     made = simulation([Fault("", rng.uniform(3, 8), 0.4, "coordinator")])

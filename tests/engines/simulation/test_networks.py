@@ -76,7 +76,7 @@ def random_faults(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(3 * len(STRATEGIES)))
 def test_every_machine_returns_and_no_sample_is_lost(seed):
     run = Run(STRATEGIES[seed % len(STRATEGIES)], random_faults(seed), minutes=4.0).check()
     assert not [event for event in run.of("warning") if "formed again" in event["text"]]

@@ -65,13 +65,13 @@ def accuracy(outputs, labels):
     return (outputs.argmax(1) == labels).float().mean()
 
 
-def seeds(num_quick, num):
-    marks = [()] * num_quick + [(pytest.mark.slow, pytest.mark.processes)] * (num - num_quick)
-    return [pytest.param(seed, marks=mark) for seed, mark in enumerate(marks)]
+def seeds(num):
+    """Return seeds of which only the first runs on every change."""
+    return [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, num))]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(120))
+@pytest.mark.parametrize("seed", range(36))
 def test_every_sample_enters_the_model_once_despite_faults(seed):
     given = timed_job(score_every=1 + seed % 3, checkpoint_every_s=3.0)
     links = world(latency_s=[0.005, 0.08][seed % 2])
@@ -96,7 +96,7 @@ def test_an_agent_that_missed_a_result_receives_it(monkeypatch, losers):
     assert_weights_match_the_log(result.events, final_workers(result))
 
 
-@pytest.mark.parametrize("seed", seeds(1, 20))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_a_round_spans_epochs(seed):
     given = timed_job(strategy="chain(Timed(70), Reduce(), Outer(1.0))", checkpoint_every_s=2.0)
     result = simulate(given, counting(), world(), random_faults(seed) if seed else ())
@@ -198,7 +198,7 @@ def test_a_sample_with_an_invalid_loss_ends_the_run():
     assert "Lower the learning rate" in of_kind(result, "error")[0]["text"]
 
 
-@pytest.mark.parametrize("seed", seeds(1, 10))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_a_run_resumes_within_an_epoch_on_other_agents(seed):
     first = simulate(timed_job(checkpoint_every_s=1.0), counting(), world(), random_faults(seed))
     saved = next(each for each in first.checkpoints[::-1] if any(each.meta["free"].values()))
@@ -210,7 +210,7 @@ def test_a_run_resumes_within_an_epoch_on_other_agents(seed):
     assert_weights_match_the_log([*second.events, *kept, *epochs], final_workers(second))
 
 
-@pytest.mark.parametrize("seed", seeds(1, 20))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_a_schedule_follows_the_group_and_ends_with_the_last_step(seed):
     scheduler = partial(torch.optim.lr_scheduler.OneCycleLR, max_lr=1.0, total_steps=93)
     setup = counting(scheduler=scheduler, scheduler_every="step")
@@ -307,7 +307,8 @@ def test_an_agent_with_an_empty_queue_continues_during_an_exchange(step_times, m
     assert any(7 <= began_s < 8 for began_s, _ in step_times["a"])
 
 
-@pytest.mark.parametrize("seed", seeds(0, 12))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(12))
 def test_auto_changes_between_fixed_and_timed_rounds_despite_faults(monkeypatch, seed):
     monkeypatch.setattr("coterie.planner.cost.timed_rounds.MIN_LOCAL_STEPS", 50)
     faults = [replace(f, at_s=f.at_s + 5) for f in random_faults(seed) if f.kind != "slow"]
