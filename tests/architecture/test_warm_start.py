@@ -10,6 +10,7 @@ import pytest
 
 from tests.support import warm_start
 from tests.support.desk import COTERIE, TASK
+from tests.support.private_network import private_network
 
 pytestmark = [
     pytest.mark.processes,
@@ -33,6 +34,18 @@ import json, os, sys
 facts = {"path": sys.path, "argv": sys.argv, "is_warm": "tests.support" in sys.modules}
 os.write(1, json.dumps(facts).encode() + b"\\n")
 os._exit(0)
+"""
+REPORT_ON_HOST = """
+import importlib.util, json, os, platform, sys
+is_warm = "torch" in sys.modules
+import torch
+from coterie.transport.control.channel import identity_environment, make_identity
+facts = [platform.node(), os.readlink("/proc/self/ns/net"), os.getcwd(), os.listdir("../../laptop")]
+facts += [torch.get_num_threads(), identity_environment()]
+if importlib.util.find_spec("huggingface_hub"):
+    from huggingface_hub import constants
+    facts += [constants.HF_HUB_CACHE, constants.HF_ASSETS_CACHE, constants.HF_HUB_OFFLINE]
+print(json.dumps({"is_warm": is_warm, "facts": facts, "identity": make_identity("rank")}))
 """
 
 
@@ -62,7 +75,7 @@ def test_a_copy_and_its_child_differ_from_new_interpreters_only_in_their_imports
     assert [each["facts"] for each in warm] == [each["facts"] for each in cold]
 
 
-@pytest.mark.parametrize("name", ["OMP_NUM_THREADS", "TORCH_LOGS", "PYTHONHASHSEED"])
+@pytest.mark.parametrize("name", ["MKL_NUM_THREADS", "TORCH_LOGS", "PYTHONHASHSEED"])
 def test_a_variable_that_imports_read_gets_a_new_interpreter(tmp_path, name):
     assert not any(each["is_warm"] for each in reports(tmp_path, **{name: "2"}))
 
@@ -81,6 +94,24 @@ def test_the_installed_command_is_a_copy_with_the_import_path_of_a_user(desk, mo
     assert (warm.pop("is_warm"), cold.pop("is_warm")) == (True, False)
     assert warm == cold
     assert os.path.dirname(COTERIE) in cold["path"]
+
+
+@pytest.mark.slow
+def test_a_copy_on_a_host_has_its_name_network_folders_and_caches(tmp_path, monkeypatch):
+    def report():
+        command = host.python("report.py")
+        assert command.wait() == 0, command.output
+        return json.loads(command.output)
+
+    with private_network(tmp_path, "desk", "laptop") as (host, _):
+        (host.folder / "report.py").write_text(REPORT_ON_HOST)
+        host.env |= {"OMP_NUM_THREADS": "2", "COTERIE_AGENT_IDENTITY": "7:abc"}
+        warm, other = report(), report()
+        monkeypatch.setattr(warm_start, "is_enabled", False)
+        cold = report()
+    assert (warm["is_warm"], cold["is_warm"]) == (True, False)
+    assert warm["facts"] == cold["facts"]
+    assert warm["identity"] != other["identity"]
 
 
 def test_a_killed_copy_reports_its_signal_and_closes_its_pipes(tmp_path):

@@ -62,6 +62,7 @@ def test_a_split_that_cannot_run_gets_no_files(tmp_path, option, message):
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.cold  # The peak memory of a copy says nothing about that of a pod.
 @pytest.mark.parametrize("train", [train_with_kubernetes, train_with_slurm])
 def test_the_generated_commands_train_a_users_model(tmp_path, train):
     job = write_job(tmp_path)

@@ -5,6 +5,7 @@ import torch
 
 from coterie.runs.log.event_log import read
 from tests.support.private_network import CODE, private_network
+from tests.support.warm_start import WARM_RANKS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -42,6 +43,7 @@ if sys.argv[1] == "theirs.pt":
 def test_the_weights_equal_those_of_torchrun_although_the_second_host_is_lost(tmp_path):
     with private_network(tmp_path, "owner", "laptop", mbit_per_s=100) as (owner, laptop):
         (owner.folder / "ddp.py").write_text(SCRIPT)
+        owner.env |= WARM_RANKS
         laptop.env["PAUSE_S"] = "0.2"  # The run must not end before the laptop is lost.
         options = "--ranks", 2, "--set", "agents.use_all=true", "--set", "checkpoint_every_s=1"
         run = owner.start("run", "--invite", "--agents", 1, *options, "ddp.py", "ours.pt")

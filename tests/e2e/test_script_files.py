@@ -9,6 +9,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from tests.support.private_network import CODE, private_network
+from tests.support.warm_start import WARM_RANKS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -101,6 +102,7 @@ if me.is_first:
 def test_the_user_gets_all_shards_and_a_new_host_gets_the_files_of_a_resumed_run(tmp_path):
     with private_network(tmp_path, "owner", "laptop", "pc") as (owner, laptop, pc):
         (owner.folder / "train.py").write_text(SHARDS)
+        owner.env |= WARM_RANKS
         options = "run", "--invite", "--ranks", 2, "--set", "agents.use_all=true"
         owner.env["NUM_STEPS"] = laptop.env["NUM_STEPS"] = "10000"
         run = owner.start(*options, "train.py")
@@ -126,6 +128,7 @@ def test_the_user_gets_all_shards_and_a_new_host_gets_the_files_of_a_resumed_run
 def test_all_checkpoints_from_one_temporary_folder_are_complete(tmp_path, renaming_rank):
     with private_network(tmp_path, "owner", "laptop") as (owner, laptop):
         (owner.folder / "train.py").write_text(REUSED_FOLDER)
+        owner.env |= WARM_RANKS
         owner.env["RENAMING_RANK"] = laptop.env["RENAMING_RANK"] = renaming_rank
         options = "--invite", "--ranks", 2, "--set", "agents.use_all=true"
         run = owner.start("run", *options, "train.py")
@@ -140,6 +143,7 @@ def test_all_checkpoints_from_one_temporary_folder_are_complete(tmp_path, renami
 def test_each_rank_finds_the_files_of_all_processes_after_a_barrier(tmp_path, encrypts):
     with private_network(tmp_path, "owner", "laptop") as (owner, laptop):
         (owner.folder / "train.py").write_text(BARRIERS)
+        owner.env |= WARM_RANKS
         options = "--invite", "--ranks", 2, "--set", "agents.use_all=true"
         run = owner.start("run", *options, "--set", f"encrypt={encrypts}", "train.py")
         agent = laptop.start("join", run.await_output(CODE)[1], "--accept-code")

@@ -1,12 +1,15 @@
 """A script for torchrun runs as real ranks, and ends as it would under torchrun."""
 
 import json
+import os
 import shutil
 import signal
+from unittest import mock
 
 import pytest
 
 from tests.support import losses
+from tests.support.warm_start import WARM_RANKS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -68,6 +71,7 @@ def start(desk, text, *options):
     return desk.start("run", "--agents", 2, "--json", "--runs", desk.runs, *options, "small.py")
 
 
+@mock.patch.dict(os.environ, WARM_RANKS)
 def test_twenty_losses_give_the_mean_gradient_of_the_ranks(desk):
     shutil.copy(losses.__file__, desk.folder)
     end = desk.finish(start(desk, TWENTY_LOSSES, "--exact", "--ranks", 3))
@@ -78,6 +82,7 @@ def test_twenty_losses_give_the_mean_gradient_of_the_ranks(desk):
     assert desk.run("audit", "small", "--json").answer["exact"] is None
 
 
+@mock.patch.dict(os.environ, WARM_RANKS)
 def test_a_script_that_only_looks_for_its_rank_keeps_shared_batches(desk):
     end = desk.finish(start(desk, JOINS))
     assert end.code == 0, end.err
@@ -94,6 +99,7 @@ def test_a_script_that_only_looks_for_its_rank_keeps_shared_batches(desk):
         ("torch.multiprocessing.spawn(print)", "their own ranks"),
     ],
 )
+@mock.patch.dict(os.environ, WARM_RANKS)
 def test_a_mistake_ends_the_run_and_is_named(desk, text, words):
     end = desk.finish(start(desk, text))
     assert end.code == 2, end.err

@@ -13,6 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 from tests.support.private_network import TIMEOUT_S, private_network
+from tests.support.warm_start import WARM_RANKS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -127,6 +128,7 @@ loader = DataLoader(train, 16, sampler=torch.utils.data.DistributedSampler(train
     text = "\n".join(ddp if "me.prepare" in line else line for line in lines.splitlines())
     for host in hosts:
         (host.folder / "train.py").write_text(text)
+        host.env |= WARM_RANKS
     options = ("--set", "agents.use_all=true", "--key-minutes", 5)
     assert "pi runs rank 1" in finish(hosts, *options, "--share-data", "train.py")
     shutil.copy(hosts[0].folder / "x.npy", hosts[1].folder)

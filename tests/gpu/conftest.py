@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import emulated_cuda
+from tests.support import emulated_cuda, warm_start
 
 FOLDER = Path(__file__).resolve().parent
 SKIP_REASON = pytest.StashKey[str]()
@@ -31,6 +31,19 @@ def pytest_pycollect_makemodule(module_path, parent):
     if SKIP_REASON in parent.config.stash:
         return SkippedModule.from_parent(parent, path=module_path)
     return None
+
+
+@pytest.fixture(scope="session")
+def _server_variables():
+    # The imports would start the driver. The emulated one can start again if it has found no GPU.
+    return os.environ | {"CUDA_VISIBLE_DEVICES": "", "PYTHONPATH": str(emulated_cuda.STARTUP)}
+
+
+@pytest.fixture
+def warm_children(_server_variables):
+    """Save the imports of child processes, in tests that do not depend on the driver's start."""
+    with warm_start.copies_with(_server_variables):
+        yield
 
 
 @pytest.fixture

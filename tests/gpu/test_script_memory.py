@@ -30,6 +30,7 @@ class Adapted(nn.Module):
         self.update = nn.Sequential(nn.Linear(1024, 4), nn.Linear(4, 1024))
 
     def forward(self, inputs):
+        assert inputs.is_cuda
         return self.base(inputs) + self.update(inputs)
 
 model = nn.Sequential(*(Adapted() for _ in range(8)))  # 32 MiB
@@ -131,6 +132,7 @@ for (inputs,) in loader:
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.usefixtures("warm_children")
 @pytest.mark.parametrize("trains_all", [False, True])
 @pytest.mark.parametrize("kind", LOOPS)
 def test_one_agent_needs_at_most_5_percent_more(gpu, tmp_path, monkeypatch, kind, trains_all):

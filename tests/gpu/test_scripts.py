@@ -1,16 +1,13 @@
 """Every kind of script learns on two GPUs what it learns without Coterie on the CPU."""
 
-import os
-from multiprocessing import forkserver
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import torch
 
 from tests.support import unchanged_runs
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.usefixtures("warm_children")]
 SCRIPTS = Path(__file__).with_name("scripts")
 SHARED, REAL = ("--script-mode", "shared-batches", "--ranks", 2), ("--script-mode", "real-ranks")
 EXACT, FLOAT16, BFLOAT16 = 1e-5, 1e-3, 1e-2
@@ -21,10 +18,6 @@ class GpuRuns(unchanged_runs.UnchangedRuns):
 
     def __init__(self, folder, script, **options):
         super().__init__(folder, SCRIPTS / script, **options)
-        # The server's imports would start the driver. The emulated one can still start in a child
-        # if it has found no GPU, which saves each agent several seconds of imports.
-        with mock.patch.dict(os.environ, CUDA_VISIBLE_DEVICES=""):
-            forkserver.ensure_running()
 
     def _fork(self, log, *words, **variables):
         gpu = log.stem.removeprefix("agent-") if log.stem.startswith("agent-") else ""

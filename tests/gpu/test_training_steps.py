@@ -208,6 +208,7 @@ def plain_launches(gpu):
         ("script", "all-reduce-int8"),
     ],
 )
+@pytest.mark.usefixtures("warm_children")
 def test_a_step_on_two_agents_costs_little_more_than_a_plain_one(gpu, desk, kind, strategy):
     expected = plain_launches(gpu)
     gpu.configure(mib="4096 4096", log=(logs := desk.folder / "counts"))

@@ -15,10 +15,12 @@ from tests.support import pools
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
+# The test checks that the owner of replicas does not import torch.
+REPLICAS = pytest.param(pools.Replicas, marks=pytest.mark.cold)
 STAGES = (pools.PredictionStages, pools.GenerationStages, pools.TrainingStages)
 
 
-@pytest.mark.parametrize("kind", [pools.Replicas, *STAGES])
+@pytest.mark.parametrize("kind", [REPLICAS, *STAGES])
 def test_agents_join_update_and_recover(desk, kind):
     """The steps share their processes, because starting them takes most of the time."""
     pool = kind(desk)

@@ -299,9 +299,9 @@ def test_a_deployment_is_sized_for_a_shard_without_any_weights(root, tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.slow
-@pytest.mark.parametrize("deploy", [deployed.train_with_kubernetes, deployed.train_with_slurm])
-def test_generated_commands_train_like_one_device(root, on_one_device, tmp_path, deploy):
+@pytest.mark.cold  # The peak memory of a copy says nothing about that of a pod.
+def test_generated_commands_train_like_one_device(root, on_one_device, tmp_path):
     (root / "job.yaml").write_text(dump_job(job_of(root, {"stages": 2})))
-    folder = deploy(root / "job.yaml", tmp_path)
+    folder = deployed.train_with_kubernetes(root / "job.yaml", tmp_path)
     *_, summary, _ = StoredEvents(folder / "events.jsonl")
     assert_same_run(RunResult(folder, 0, summary), on_one_device)

@@ -192,6 +192,7 @@ def test_pool(reader):
 
 
 @pytest.mark.slow
+@pytest.mark.cold  # At least one run on two hosts starts exactly as it does for users.
 def test_readme(reader, language_model):
     (block,) = (each for each in blocks(reader.page, "sh") if each.startswith("coterie pool"))
     reader.remaining = block.splitlines()

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
+from typing import ClassVar
 
 import pytest
 import yaml
@@ -67,6 +68,8 @@ def files_in(folder):
 
 
 class Site(PausedPool):
+    direct_files: ClassVar = {}  # All tests share the result of each direct command.
+
     def write(self, files):
         for name, text in files.items():
             (path := self.desk.folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -75,14 +78,16 @@ class Site(PausedPool):
     def submit(self, kind, *options):
         """Queue the project, edit it, and return the files that it should have in the end."""
         self.write(PROJECT)
-        direct = shutil.copytree(self.desk.folder, self.desk.disk / "direct")
         self.desk.env = {"GARDEN_SEED": "7", "GARDEN_TOKEN": SECRET, "PYTHONPATH": f"{SOURCES}:src"}
         self.desk.env["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        words = ["python" if each == "run" else each for each in COMMANDS[kind]]
-        subprocess.run(words, cwd=direct, env=self.desk.env, check=True)
+        if kind not in self.direct_files:
+            direct = shutil.copytree(self.desk.folder, self.desk.disk / "direct")
+            words = ["python" if each == "run" else each for each in COMMANDS[kind]]
+            subprocess.run(words, cwd=direct, env=self.desk.env, check=True)
+            self.direct_files[kind] = files_in(direct)
         self.desk.run("submit", "--name", "job", *options, *COMMANDS[kind])
         self.write(edits := {"conf/job.yaml": "lr: 0.2", "src/garden/__init__.py": "WIDTH = 400"})
-        return files_in(direct) | {name: text.encode() for name, text in edits.items()}
+        return self.direct_files[kind] | {name: text.encode() for name, text in edits.items()}
 
     def end(self, state="done"):
         until(lambda: not self.queue.active())

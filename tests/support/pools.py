@@ -17,11 +17,13 @@ import pytest
 
 from coterie.runs.log.event_log import read
 from coterie.transport.control.key_files import write_key_files
+from tests.support import warm_start
 from tests.support.desk import COTERIE
 from tests.support.served_run import infer, make_run, save_weights
 
 PATIENCE_S = 180
 PYTHON_PATH = (Path(__file__).with_name("hanging"), Path(__file__).parents[2] / "src")
+HANGING_VARIABLES = os.environ | {"PYTHONPATH": str(PYTHON_PATH[0])}
 
 
 class Pool:
@@ -46,7 +48,8 @@ class Pool:
 
     def _start(self, name, *words):
         path = os.pathsep.join(map(str, PYTHON_PATH))
-        with (self.desk.folder / f"{name}.log").open("a") as log:
+        copies = warm_start.copies_with(HANGING_VARIABLES)
+        with (self.desk.folder / f"{name}.log").open("a") as log, copies:
             process = subprocess.Popen(
                 [sys.executable, COTERIE, *map(str, words)],
                 cwd=self.desk.folder,
@@ -69,7 +72,9 @@ class Pool:
         if place == "joined":
             return place, psutil.Process(self.joined.pid)
         commands = {each: each.as_dict(["cmdline"])["cmdline"] or [""] for each in self.children()}
-        (process,) = [each for each, words in commands.items() if words[-1] == self.local_name]
+        # The command line of a copy is padded with empty words.
+        last_words = {each: " ".join(words).split()[-1:] for each, words in commands.items()}
+        (process,) = [each for each, last in last_words.items() if last == [self.local_name]]
         return self.local_name, process
 
     def output(self, name):

@@ -27,6 +27,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.support import warm_start
 from tests.support.desk import COTERIE
 
 SOURCES = Path(__file__).parents[2] / "src"
@@ -102,12 +103,14 @@ class Host:
 
     def launch(self, *command: object) -> Command:
         """Start a program in the working folder."""
-        env = {name: os.environ[name] for name in KEPT_VARIABLES if name in os.environ}
-        env |= {"HOME": str(self.home), "PYTHONPATH": str(SOURCES), "COLUMNS": "200"}
-        env |= {"HF_HUB_OFFLINE": "1", "PYTHONUNBUFFERED": "1", **self.env}
+        common = {name: os.environ[name] for name in KEPT_VARIABLES if name in os.environ}
+        common |= {"COLUMNS": "200", "HF_HUB_OFFLINE": "1", "PYTHONUNBUFFERED": "1"}
+        env = common | {"HOME": str(self.home), "PYTHONPATH": str(SOURCES), **self.env}
+        # Each copy moves the caches to its own home, and must never fall back on the user's.
+        copies = warm_start.copies_with(common | {"HF_HOME": "/nonexistent/huggingface"})
         log = self.disk.with_name(f"{self.name}-{len(self.commands)}.log")
         words = [*_enter(self.pid), "env", "-C", self.folder, *map(str, command)]
-        with log.open("wb") as file:
+        with log.open("wb") as file, copies:
             process = subprocess.Popen(
                 words, env=env, stdin=subprocess.DEVNULL, stdout=file, stderr=file
             )

@@ -5,6 +5,9 @@ Imports take most of the time of a test with processes. This module replaces the
 files, signals and command line. Copies start their own children in the same way. Wherever a
 copy might behave differently, `Popen` starts a new interpreter.
 
+Commands on the hosts of `private_network` are copies too. If the children of a test need other
+variables before their imports, `copies_with` gives them a server of their own.
+
 Mark a test `cold` if it depends on what is imported, or when. `WARM_START=off` does so for all.
 """
 
@@ -16,7 +19,9 @@ import inspect
 import io
 import json
 import os
+import platform
 import runpy
+import secrets
 import signal
 import socket
 import subprocess
@@ -24,7 +29,8 @@ import sys
 import threading
 import time
 import types
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 
 from coterie.machine.processes import fork_safety
@@ -40,10 +46,22 @@ PRELOADED = [
     *("coterie.tasks.building.table_task", "coterie.tasks.fine_tuning", "coterie.tasks.images"),
     *("transformers.models.llama.modeling_llama", "transformers.models.bert.modeling_bert"),
 ]
-WARM_MODULES = ("coterie.cli", "coterie.launch.", "coterie.scripts.ranks", "tests.support.forks")
+WARM_MODULES = (
+    *("coterie.cli", "coterie.launch.", "coterie.pool.preload", "coterie.scripts.ranks"),
+    *("tests.support.forks", "torch.distributed.run"),
+)
+# An agent that Coterie has forked cannot start copies, so each of its ranks imports torch again.
+WARM_RANKS = {"COTERIE_FORK": "off"}
 # Native code reads these variables at its start. We observe which ones Python code reads.
 EARLY_VARIABLES = ("PYTHON", "LD_", "LC_", "LANG", "OMP_NUM", "MKL_", "ATEN_", "MALLOC_", "TZ")
-HARMLESS_VARIABLES = {"PYTHONPATH", "TORCHINDUCTOR_CACHE_DIR", "COLUMNS"}  # They are read again.
+# These variables are read again, or `_repeat_lookups` applies them.
+HARMLESS_VARIABLES = {
+    *("PYTHONPATH", "PYTHONUNBUFFERED", "TORCHINDUCTOR_CACHE_DIR", "COLUMNS", "PATH"),
+    *("HOME", "HF_HOME", "COTERIE_AGENT_IDENTITY", "RANK", "LOCAL_RANK"),
+    "PYTORCH_NVML_BASED_CUDA_CHECK",  # Importing Lightning sets it, in a test and in the server.
+}
+GPU_VARIABLES = {"CUDA_VISIBLE_DEVICES", "EMULATED_MIB"}  # The emulated GPU reads them again.
+NAMESPACES = ("net", "uts", "mnt")
 MAX_MESSAGE_BYTES = 1 << 17
 COMMAND_LINE_BYTES = 1 << 14
 PR_SET_CHILD_SUBREAPER, PR_GET_CHILD_SUBREAPER = 36, 37
@@ -51,6 +69,8 @@ PR_SET_CHILD_SUBREAPER, PR_GET_CHILD_SUBREAPER = 36, 37
 is_enabled = False
 _lock = threading.Lock()
 _variables = {}  # as they were before any test changed them
+_server_variables = ContextVar("server_variables", default=None)
+_hub_paths = []  # the namespace and the name of each global that is a path below `HF_HOME`
 
 
 def install():
@@ -58,7 +78,20 @@ def install():
     if sys.platform == "linux" and hasattr(subprocess, "_fork_exec"):
         _variables.update(os.environ)
         with suppress(OSError):  # A sandbox may lack parts of /proc.
-            _hook(lambda: _first_server()[1])
+            _hook(lambda: _first_server(_server_variables.get())[1])
+
+
+@contextmanager
+def copies_with(variables):
+    """Within the block, copy a process that has imported the libraries with these variables.
+
+    That process lives as long as this one, so use only a few different sets of variables.
+    """
+    token = _server_variables.set(frozenset(variables.items()))
+    try:
+        yield
+    finally:
+        _server_variables.reset(token)
 
 
 def serve_from_copy():
@@ -105,7 +138,7 @@ def _start(fork_exec, state, connect, *arguments):
     streams = (pipes[0], pipes[3], pipes[5])
     files = {number: number for number in kept if number != pipes[7]}
     files |= {number: number if given < 0 else given for number, given in enumerate(streams)}
-    request["cwd"] = os.path.abspath(os.fsdecode(cwd or "."))
+    request["cwd"] = os.path.abspath(request.get("cwd") or os.fsdecode(cwd or "."))
     request["variables"] = (
         dict(os.environ)
         if variables is None
@@ -122,6 +155,10 @@ def _start(fork_exec, state, connect, *arguments):
 
 def _parse(words):
     """Return the program of a command that imports large libraries, or None for other commands."""
+    match words:
+        case ["nsenter", target, "--net", "--mount", "--uts", "env", "-C", cwd, *command]:
+            request = _parse(command)
+            return request and request | {"host_pid": target.removeprefix("--target="), "cwd": cwd}
     if words[0] == str(Path(sys.executable).with_name("coterie")):
         words = [sys.executable, *words]
     if words[0] != sys.executable:
@@ -152,7 +189,8 @@ def _request(connection, request, descriptors):
 
 
 @functools.cache
-def _first_server():
+def _first_server(chosen_variables):
+    variables = dict(chosen_variables) if chosen_variables else _variables | {"PYTHONPATH": ""}
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     # In PYTHONPATH, the source folder would displace its entry from the installation.
     program = f"import runpy, sys; sys.path[:0] = {OWN_FOLDERS}; "
@@ -164,7 +202,7 @@ def _first_server():
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             cwd=ROOT,
-            env=_variables | {"PYTHONPATH": "", "PYTHONHASHSEED": "0"},
+            env=variables | {"PYTHONHASHSEED": "0"},
         )
     return server, ours
 
@@ -187,11 +225,29 @@ def _preload():
     for module in PRELOADED:
         with suppress(ModuleNotFoundError):
             importlib.import_module(module)
+    _hub_paths.extend(_find_hub_paths())
     gc.freeze()
     gc.enable()
     fork_safety.stop_thread_pools()
     environment_class.__getitem__, environment_class.__iter__ = read, iterate
     return {os.fsdecode(name) for name in names}
+
+
+def _hub_home(variables):
+    home = variables.get("HOME") or os.path.expanduser("~")
+    cache = variables.get("XDG_CACHE_HOME", os.path.join(home, ".cache"))
+    return variables.get("HF_HOME", os.path.join(cache, "huggingface"))
+
+
+def _find_hub_paths():
+    """Yield the globals in which Hugging Face's libraries have stored paths of their caches."""
+    home = _hub_home(_variables)
+    for module in [*sys.modules.values()]:
+        namespace = getattr(module, "__dict__", {})
+        for name, value in namespace.items():
+            # Unlike `isinstance`, `type` does not trigger the lazy objects of some libraries.
+            if issubclass(type(value), str | Path) and f"{value}/".startswith(f"{home}/"):
+                yield namespace, name
 
 
 def _import_folders(request):
@@ -206,7 +262,10 @@ def _import_folders(request):
 def _would_be_alike(request, read_names):
     """Return whether a new interpreter would import the same modules in the same way."""
     wanted = {"PYTHONHASHSEED": "0"} | request["variables"]
-    for name in {*_variables, *wanted} - HARMLESS_VARIABLES:
+    harmless = HARMLESS_VARIABLES | (GPU_VARIABLES if "emulated_device" in sys.modules else set())
+    if "OMP_NUM_THREADS" in _variables and wanted.get("OMP_NUM_THREADS", "").isdigit():
+        harmless.add("OMP_NUM_THREADS")
+    for name in {*_variables, *wanted} - harmless:
         matters = name in read_names or name.startswith(EARLY_VARIABLES)
         if matters and _variables.get(name) != wanted.get(name):
             return False
@@ -215,8 +274,12 @@ def _would_be_alike(request, read_names):
         or len(" ".join(request["words"])) > COMMAND_LINE_BYTES / 4
     ):
         return False
+    # The server has run the `sitecustomize` of these folders already.
+    startup_folders = {*filter(None, _variables.get("PYTHONPATH", "").split(":"))} - {*OWN_FOLDERS}
+    if not startup_folders <= {*_import_folders(request)}:
+        return False
     # A command adds its working folder to the path when it loads a job's code.
-    for folder in {*_import_folders(request), request["cwd"]} - {*OWN_FOLDERS}:
+    for folder in {*_import_folders(request), request["cwd"]} - {*OWN_FOLDERS, *startup_folders}:
         for path in Path(folder).glob("*"):
             name = path.name if path.is_dir() else inspect.getmodulename(path)
             if name in sys.modules or name == "sitecustomize":
@@ -242,6 +305,8 @@ def _serve(connection, read_names):
             _leave_parent()
             if request["has_session"]:
                 os.setsid()
+            if "host_pid" in request:
+                _enter_namespaces(request["host_pid"])
             ours, connection = socket.socketpair(type=socket.SOCK_SEQPACKET)
             if os.fork():
                 connection.close()
@@ -264,6 +329,13 @@ def _leave_parent():
         os._exit(0)
     while os.getppid() == parent_pid:
         time.sleep(0.001)
+
+
+def _enter_namespaces(pid):
+    for kind in NAMESPACES:
+        with open(f"/proc/{pid}/ns/{kind}") as namespace:
+            if ctypes.CDLL(None).setns(namespace.fileno(), 0):
+                os._exit(1)  # `Popen` then runs the real command, which reports the problem.
 
 
 def _become(request, descriptors, connection, signal_mask):
@@ -289,6 +361,7 @@ def _become(request, descriptors, connection, signal_mask):
     _reopen_streams(is_unbuffered="-u" in request["flags"] or "PYTHONUNBUFFERED" in os.environ)
     fork_safety.set_command_line(sys.orig_argv)
     fork_safety.reseed()
+    _repeat_lookups()
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         usual = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
         signal.signal(number, signal.SIG_IGN if number in request["ignored"] else usual)
@@ -296,6 +369,25 @@ def _become(request, descriptors, connection, signal_mask):
     _hook(lambda: kept_connection)
     os.write(report_fd, b"%d" % os.getpid())
     os.close(report_fd)
+
+
+def _repeat_lookups():
+    """Update what the imports have learned about the server's process, host and user."""
+    platform._uname_cache = None
+    if (num_threads := os.environ.get("OMP_NUM_THREADS")) != _variables.get("OMP_NUM_THREADS"):
+        sys.modules["torch"].set_num_threads(int(num_threads))
+    if channel := sys.modules.get("coterie.transport.control.channel"):
+        channel._PROCESS_TOKEN = secrets.token_hex(8)
+        channel._INHERITED_IDENTITY = os.environ.pop(channel.IDENTITY_VARIABLE, "")
+    for name in ("lightning.fabric.utilities.rank_zero", "torchmetrics.utilities.prints"):
+        if module := sys.modules.get(name):
+            module.rank_zero_only.rank = int(os.getenv("RANK") or os.getenv("LOCAL_RANK") or 0)
+    if emulated_device := sys.modules.get("emulated_device"):
+        emulated_device.configure()
+    old_home, new_home = _hub_home(_variables), _hub_home(os.environ)
+    for namespace, name in _hub_paths:
+        path = namespace[name]
+        namespace[name] = type(path)(str(path).replace(old_home, new_home, 1))
 
 
 def _reopen_streams(is_unbuffered):

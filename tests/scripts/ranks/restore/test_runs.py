@@ -1,14 +1,17 @@
 """`coterie run` gives the results of an uninterrupted run after kills and after --resume."""
 
 import json
+import os
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 import torch
 
 from tests.support.desk import COTERIE
 from tests.support.followed_ranks import Attempt, assert_same_files
+from tests.support.warm_start import WARM_RANKS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 KILLS = ["0:3.7", "1:4.4"]  # the rank, the epoch and the batch
@@ -40,6 +43,7 @@ def test_a_run_survives_kills_of_rank_0_and_of_another_rank(tmp_path, plain):
     assert_same_results(tmp_path, plain)
 
 
+@mock.patch.dict(os.environ, WARM_RANKS)
 def test_a_resumed_run_survives_kills_of_its_agents(tmp_path, plain):
     run(tmp_path, "--set", "until.steps=15")
     run(tmp_path, "--resume", "--set", "until.steps=99", kills=KILLS, kills_agent=True, skips=True)
@@ -47,6 +51,7 @@ def test_a_resumed_run_survives_kills_of_its_agents(tmp_path, plain):
     assert_same_results(tmp_path, plain)
 
 
+@mock.patch.dict(os.environ, WARM_RANKS)
 def test_a_script_that_cannot_skip_its_steps_repeats_them(tmp_path, plain):
     run(tmp_path, "--set", "until.steps=15")
     screen = run(tmp_path, "--resume", "--set", "until.steps=99", checks_count=True, skips=True)
