@@ -29,8 +29,8 @@ from coterie.config.job import load_job
 from tests.support.manual import BLOCK, DOCS, EXAMPLES, ROOT, SOURCES, blocks, invoke, save_files
 
 PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md"), ROOT / "benchmarks" / "README.md"])
-OTHER_PROGRAMS = {"cd", "curl", "docker", "git", "kubectl", "pip", "python", "sbatch", "sky"}
-OTHER_PROGRAMS |= {"export", "llama-cli", "lm_eval", "loginctl", "nox", "ollama", "ssh", "systemctl"}
+OTHER_PROGRAMS = {"cd", "curl", "docker", "git", "kubectl", "nox", "pip", "python", "sbatch", "sky"}
+OTHER_PROGRAMS |= {"export", "llama-cli", "lm_eval", "loginctl", "ollama", "ssh", "systemctl"}
 MAX_WORDS = 58_000
 # Coterie's processes pass these to each other. MODULES is a constant.
 INTERNAL_VARIABLES = """
