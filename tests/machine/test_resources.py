@@ -229,6 +229,31 @@ class TestMemory:
         )
         assert memory_available_bytes(root) == GIB
 
+    def test_files_that_were_read_twice_count_but_not_shared_or_unwritten_pages(self, tmp_path):
+        stat_gib = {"file": 7, "shmem": 2, "active_file": 4, "inactive_file": 1}
+        stat_gib |= {"file_dirty": 1, "file_writeback": 1}
+        stat = "\n".join(f"{name} {size * GIB}" for name, size in stat_gib.items())
+        root = v2(tmp_path, memory_max=str(7 * GIB), memory_current=str(7 * GIB), memory_stat=stat)
+        build(root, {"proc/meminfo": self.MEMINFO})
+        assert memory_available_bytes(root) == 3 * GIB
+
+    def test_v1_counts_the_same_pages_under_its_own_names(self, tmp_path: Path) -> None:
+        stat_gib = {"cache": 7, "shmem": 2, "active_file": 4, "inactive_file": 1}
+        stat_gib |= {"dirty": 1, "writeback": 1}
+        stat = "\n".join(f"{name} 0\ntotal_{name} {size * GIB}" for name, size in stat_gib.items())
+        root = build(
+            tmp_path,
+            {
+                "proc/self/cgroup": "4:memory:/",
+                "proc/self/mountinfo": MEMORY_MOUNT,
+                "proc/meminfo": self.MEMINFO,
+                "sys/fs/cgroup/memory/memory.limit_in_bytes": str(7 * GIB),
+                "sys/fs/cgroup/memory/memory.usage_in_bytes": str(7 * GIB),
+                "sys/fs/cgroup/memory/memory.stat": stat,
+            },
+        )
+        assert memory_available_bytes(root) == 3 * GIB
+
     def test_a_group_above_its_limit_has_no_memory_left(self, tmp_path: Path) -> None:
         root = v2(tmp_path, memory_max=str(GIB), memory_current=str(2 * GIB))
         assert memory_available_bytes(root) == 0

@@ -341,9 +341,24 @@ def _memory_free_bytes(group: Path) -> int | None:
     used = read_text(group / "memory.current") or read_text(group / "memory.usage_in_bytes")
     if limit is None or not used:
         return limit
+    return max(0, limit - max(0, int(used) - _reclaimable_bytes(group)))
+
+
+def _reclaimable_bytes(group: Path) -> int:
+    """Return the size of the cached files that the kernel can drop without writing them first.
+
+    The totals `file` and `cache` would include shared memory, which cannot be dropped.
+    """
     stat = dict(line.split() for line in read_text(group / "memory.stat").splitlines())
-    reclaimable = int(stat.get("total_inactive_file") or stat.get("inactive_file") or 0)
-    return max(0, limit - max(0, int(used) - reclaimable))
+    if "total_inactive_file" in stat:  # In version 1, only these counters include the children.
+        cached = ("total_active_file", "total_inactive_file")
+        unwritten = ("total_dirty", "total_writeback")
+    else:
+        cached = ("active_file", "inactive_file")
+        unwritten = ("file_dirty", "file_writeback")
+    cached_bytes = sum(int(stat.get(name, 0)) for name in cached)
+    unwritten_bytes = sum(int(stat.get(name, 0)) for name in unwritten)
+    return max(0, cached_bytes - unwritten_bytes)
 
 
 def _smallest_limit(read: Callable[[Path], int | None], physical: int, root: Path) -> int:
