@@ -132,6 +132,21 @@ def test_foreach_functions_change_every_tensor():
     assert [(norm.item(), norm.dtype) for norm in norms] == [(6, torch.float64), (3, torch.float64)]
 
 
+def test_a_copy_is_right_although_cuda_gives_all_targets_the_type_of_the_first(monkeypatch):
+    calls = []
+
+    def copy_as_in_release_2_10(targets, sources):
+        calls.append(len(targets))
+        for target, source in zip(targets, sources, strict=True):
+            target.view(targets[0].dtype).copy_(source)
+
+    monkeypatch.setattr(internals, "_foreach_copy_", copy_as_in_release_2_10)
+    targets = [torch.zeros(2, dtype=dtype) for dtype in (torch.half, torch.bfloat16, torch.half)]
+    internals.foreach_copy_(targets, torch.arange(6.0).split(2))
+    assert [each.tolist() for each in targets] == [[0, 1], [2, 3], [4, 5]]
+    assert calls == [2, 1]
+
+
 def test_tree_functions_walk_nested_containers():
     tree = {"a": [1, (2,)], "b": 3}
     assert internals.tree_leaves(tree) == [1, 2, 3]

@@ -54,10 +54,22 @@ def _norm(tensor: Tensor, order: float = 2, dtype: torch.dtype | None = None) ->
 
 
 foreach_add_ = _foreach("_foreach_add_", Tensor.add_)
-foreach_copy_ = _foreach("_foreach_copy_", Tensor.copy_)
 foreach_lerp_ = _foreach("_foreach_lerp_", Tensor.lerp_)
 foreach_mul_ = _foreach("_foreach_mul_", Tensor.mul_)
 foreach_norm = _foreach("_foreach_norm", _norm)
+_foreach_copy_ = _foreach("_foreach_copy_", Tensor.copy_)
+
+
+def foreach_copy_(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    """Copy each source into its target, with one call for each type of target.
+
+    Up to PyTorch 2.10, CUDA's kernel writes all targets of a call in the type of the first one.
+    """
+    by_type: dict[torch.dtype, list[tuple[Tensor, Tensor]]] = {}
+    for target, source in zip(targets, sources, strict=True):
+        by_type.setdefault(target.dtype, []).append((target, source))
+    for pairs in by_type.values():
+        _foreach_copy_(*zip(*pairs, strict=True))
 
 
 def _tree_function(name: str) -> Method:
