@@ -25,10 +25,11 @@ OWN = ("cuda 1", "cuda 2")
 
 
 class OnGpu(Tensor):
-    """A tensor that says it is on a GPU, while Gloo finds its values in main memory."""
+    """A tensor that says it is on the second GPU, while Gloo finds its values in main memory."""
 
     is_cuda = True
     is_cpu = False
+    device = torch.device("cuda", 1)
 
 
 class Nccl:
@@ -53,7 +54,7 @@ class Nccl:
         self.made.append(self)
 
     def eager_connect_single_device(self, device: torch.device) -> None:
-        assert device == torch.device("cuda", 0)
+        assert device == OnGpu.device
 
     def allreduce(self, tensors: list[Tensor]) -> Any:
         assert isinstance(tensors[0], OnGpu)
@@ -91,6 +92,9 @@ class Streams:
 
     current = threading.local()
 
+    def __init__(self, device: torch.device | None = None) -> None:
+        assert (device or torch.device("cuda", torch.cuda.current_device())) == OnGpu.device
+
     def record_event(self) -> Event:
         return Event(*self.current.last)
 
@@ -104,7 +108,9 @@ class Streams:
 def _cuda(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
     monkeypatch.setattr(dist, "ProcessGroupNCCL", Nccl, raising=False)
-    monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)
+    chosen = threading.local()  # As in CUDA, each new thread starts on the first GPU.
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: getattr(chosen, "index", 0))
+    monkeypatch.setattr(torch.cuda, "set_device", lambda gpu: setattr(chosen, "index", gpu.index))
     monkeypatch.setattr(torch.cuda, "Stream", Streams)
     monkeypatch.setattr(torch.cuda, "stream", Streams.use)
     for name in ("NCCL_SOCKET_IFNAME", *NCCL_SETTINGS):
@@ -237,7 +243,7 @@ def test_a_script_that_waits_for_the_gpu_is_freed_and_its_sums_are_discarded(
         sums = ann.transport.stream_all_reduce()
         sums.add(torch.ones(3).as_subclass(OnGpu))
         has_begun.set()
-        Streams().record_event().synchronize()  # as `torch.cuda.synchronize()` does
+        Streams(OnGpu.device).record_event().synchronize()  # as `torch.cuda.synchronize()` does
         sums.add(torch.ones(2).as_subclass(OnGpu))
         return sums
 

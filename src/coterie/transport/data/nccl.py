@@ -62,7 +62,8 @@ class NcclGroup:
         self._has_ended = threading.Event()
 
     def connect(self, store: Any, rank: int, size: int, probe: Tensor) -> None:
-        """Connect, and test the connection with a small sum. Raise RuntimeError if that fails."""
+        """Connect on the GPU of `probe`, and sum it as a test. Raise RuntimeError if that fails."""
+        torch.cuda.set_device(probe.device)  # This runs in a new thread, whose device is the first.
         os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface_of(self._address)}")
         for name, value in ENVIRONMENT.items():
             os.environ.setdefault(name, value)
@@ -70,7 +71,7 @@ class NcclGroup:
         options.config.blocking = 0  # else nothing could interrupt connecting
         set_group_timeout(options, SUM_TIMEOUT)
         self._group = c10d.ProcessGroupNCCL(store, rank, size, options)
-        self._group.eager_connect_single_device(torch.device("cuda", torch.cuda.current_device()))
+        self._group.eager_connect_single_device(probe.device)
         self._stream = torch.cuda.Stream()  # type: ignore[no-untyped-call]
         self.allreduce([probe]).done.synchronize()
 
