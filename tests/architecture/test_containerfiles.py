@@ -11,12 +11,13 @@ from coterie.cli import app
 ROOT = Path(__file__).parents[2]
 
 
-def test_the_images_differ_only_in_their_torch():
-    def common(name):
-        lines = (ROOT / name).read_text().splitlines()[1:]
-        return [line for line in lines if not line.startswith(("ARG TORCH_INDEX", "ENV NVIDIA"))]
+def test_the_images_differ_only_in_their_torch_and_in_what_triton_needs():
+    def common(text):
+        differing = ("#", "ARG TORCH_INDEX", "ENV NVIDIA")
+        return [line for line in text.splitlines() if not line.startswith(differing)]
 
-    assert common("Containerfile") == common("Containerfile.cuda")
+    cpu, cuda = ((ROOT / name).read_text() for name in ("Containerfile", "Containerfile.cuda"))
+    assert common(cpu.replace(" wget \\", " wget gcc libc6-dev python3-dev \\")) == common(cuda)
 
 
 def test_compose_has_commands_of_this_version():

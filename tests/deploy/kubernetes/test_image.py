@@ -43,7 +43,9 @@ def test_an_image_gets_of_a_run_only_what_serving_needs(tmp_path):
 @pytest.mark.parametrize("on_gpu", [True, False])
 def test_pytorch_suits_the_device(tmp_path, on_gpu):
     (pod,) = generate(tmp_path, JOB, "--gpu" * on_gpu)["Deployment/digits-agent"].pods
-    assert ("/whl/cpu" in (tmp_path / "image/Containerfile.base").read_text()) != on_gpu
+    base = (tmp_path / "image/Containerfile.base").read_text()
+    assert ("/whl/cpu" in base) != on_gpu
+    assert (" gcc libc6-dev " in base) == on_gpu, "Triton compiles C."
     assert (
         {"name": "COTERIE_DEVICE", "value": "cuda"} in pod.containers[0].get("env", ())
     ) == on_gpu

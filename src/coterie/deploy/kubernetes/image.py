@@ -21,12 +21,14 @@ from coterie.transport.control.key_files import COORDINATOR_KEY_FILE
 # These files mark the folders of deployments, runs, keys and virtual environments.
 MARKERS = (RECORD_FILE, EVENTS_FILE, COORDINATOR_KEY_FILE, "pyvenv.cfg")
 BASE_FILE = "Containerfile.base"
+SYSTEM_PACKAGES = ("tini", "wget")
+TRITON_PACKAGES = ("gcc", "libc6-dev")  # Python's image already has Python's headers.
 BASE = """\
 ARG PYTHON=python:{python}-slim
 FROM ${{PYTHON}}
-# KubeRay's probes call wget.
+# KubeRay's probes call wget. On a GPU, Triton needs a C compiler.
 RUN apt-get update \\
- && apt-get install --yes --no-install-recommends tini wget \\
+ && apt-get install --yes --no-install-recommends {system_packages} \\
  && rm -rf /var/lib/apt/lists/* \\
  && groupadd --gid {user} coterie \\
  && useradd --uid {user} --gid {user} --no-create-home --home-dir /tmp coterie \\
@@ -100,7 +102,9 @@ class Image:
     def files(self) -> dict[str, str]:
         """Return the Containerfiles and the files that they copy, by name."""
         build = self.environment.torch_build
+        packages = SYSTEM_PACKAGES if build == "cpu" else SYSTEM_PACKAGES + TRITON_PACKAGES
         base = BASE.format(
+            system_packages=" ".join(packages),
             python=self.environment.python,
             user=USER_ID,
             torch=shlex.join(self.environment.torch),
