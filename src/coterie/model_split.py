@@ -136,6 +136,7 @@ class StageMachine:
     link_bytes_per_s: float = float("inf")
     gpu_bits: int = 0  # in which its GPU computes by default, or 0 on a CPU
     direct_links: tuple[DirectLink, ...] = field(default=(), hash=False)
+    cpu_bits: int = 32  # in which it trains by default without a GPU
 
 
 @dataclass(frozen=True)

@@ -19,13 +19,17 @@ from coterie.errors import CoterieError
 from coterie.launch.result import RunResult
 from coterie.launch.split.split_choice import is_split
 from coterie.launch.start import choose_trainer
+from coterie.machine.compute import precision
 from coterie.machine.compute.memory_limit import own_limit_bytes
 from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 from coterie.model_split import max_in_flight
 from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.recorder import RunRecorder
 from coterie.shards.causal_lm import CausalShard
+from coterie.stages.measure import AgentService
 from coterie.stages.training import compression
+from coterie.stages.wire import Message
+from coterie.stages.worker import StageContext
 from tests.stages.threads import SLOW, coordinate_here
 from tests.support import schedulers as deployed
 from tests.support.deployments import run_deploy
@@ -182,10 +186,34 @@ def test_slow_links_compress_unless_the_loss_changes(
     root, threads, on_one_device, monkeypatch, tolerance, codec
 ):
     monkeypatch.setattr(compression, "MAX_LOSS_CHANGE", tolerance)
+    monkeypatch.setenv(precision.PRECISION_VARIABLE, "float32")
     threads.machine = replace(SLOW, link_bytes_per_s=100.0)
     result = train(root, {"stages": 2, "precision": "auto"})
     assert [event["codec"] for event in events_of(result, "compression")] == [codec, codec]
     assert result.summary["metrics"] == pytest.approx(on_one_device.summary["metrics"], rel=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("relative_time", "variable", "dtype"),
+    [(0.3, "", torch.bfloat16), (20.0, "", torch.float32), (20.0, "bfloat16", torch.bfloat16)],
+)
+def test_stages_on_a_cpu_choose_the_precision_of_a_whole_model(
+    root, threads, monkeypatch, relative_time, variable, dtype
+):
+    monkeypatch.setattr(precision, "relative_time", lambda *_: relative_time)
+    monkeypatch.setenv(precision.PRECISION_VARIABLE, variable)
+    computed = set()
+
+    def record(module, inputs, output):
+        if isinstance(module, torch.nn.Linear) and output.requires_grad and module.training:
+            computed.add(output.dtype)
+
+    with torch.nn.modules.module.register_module_forward_hook(record):
+        result = train(root, {"stages": 2, "precision": "auto"}, until={"steps": 1})
+    assert (result.exit_code, computed) == (0, {dtype})
+    agent = AgentService(StageContext(offer={"service": "train"}))
+    assert agent.measure(Message({})).values["cpu_bits"] == 8 * dtype.itemsize
 
 
 def test_a_failing_scheduler_leaves_a_checkpoint(root, threads):

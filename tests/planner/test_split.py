@@ -206,3 +206,12 @@ def test_a_huge_table_is_not_converted_without_room_for_both_copies():
     size = replace(MODEL, ends=PartSize(2_000_000_000, 100_000_000, 2_000_000_000))
     plan = plan_split(size, LORA, machines(10, 10), num_stages=2)
     assert [stage.bits for stage in plan.stages] == [32, 16]
+
+
+@pytest.mark.parametrize(("cpu_bits", "compute_bits"), [(16, None), (32, 16)])
+def test_a_cpu_that_trains_all_weights_in_16_bits_has_room_for_their_casts(cpu_bits, compute_bits):
+    work = replace(LORA, trains_all=True)
+    (plain,) = plan_split(MODEL, work, machines(64)).stages
+    mixed_work = replace(work, compute_bits=compute_bits)
+    (mixed,) = plan_split(MODEL, mixed_work, machines(64, cpu_bits=cpu_bits)).stages
+    assert mixed.peak_bytes - plain.peak_bytes >= 2 * MODEL.params

@@ -8,7 +8,7 @@ import torch
 
 from coterie.machine.compute.device_speed import measure_speed
 from coterie.machine.compute.memory_limit import release_freed_memory
-from coterie.machine.compute.precision import default_gpu_bits
+from coterie.machine.compute.precision import default_cpu_bits, default_gpu_bits
 from coterie.machine.compute.torch_device import (
     device_free_bytes,
     device_id,
@@ -47,6 +47,8 @@ class AgentService:
         duty = self._context.duty.fraction
         flops_per_s, read_bytes_per_s = measure_speed(device)
         gpu_bits = default_gpu_bits(device)
+        is_training = self._context.offer.get("service") == "train"  # Servers skip the timing.
+        cpu_bits = default_cpu_bits(device) if is_training else 32
         release_freed_memory()
         empty_cache()
         group = memory_group_id() if device == "cpu" else 0
@@ -59,5 +61,6 @@ class AgentService:
             flops_per_s=duty * flops_per_s,
             read_bytes_per_s=duty * read_bytes_per_s,
             gpu_bits=gpu_bits,
+            cpu_bits=cpu_bits,
         )
         return Message(asdict(report))

@@ -24,6 +24,7 @@ class AgentReport:
     latency_s: float = 0.0
     link_bytes_per_s: float = float("inf")
     gpu_bits: int = 0  # in which its GPU computes by default
+    cpu_bits: int = 32  # in which it trains by default without a GPU
 
 
 def describe_machine(
@@ -49,4 +50,5 @@ def describe_machine(
         latency_s=own.latency_s,
         link_bytes_per_s=own.link_bytes_per_s,
         gpu_bits=own.gpu_bits,
+        cpu_bits=own.cpu_bits,
     )

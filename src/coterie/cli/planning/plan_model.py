@@ -141,7 +141,7 @@ def _local_machines(options: ModelPlanOptions) -> list[StageMachine]:
     from coterie.machine.compute.device_speed import measure_each_device
     from coterie.machine.compute.devices import announce_device, visible_gpus
     from coterie.machine.compute.memory_limit import memory_bytes_by_agent, parse_size
-    from coterie.machine.compute.precision import default_gpu_bits
+    from coterie.machine.compute.precision import default_cpu_bits, default_gpu_bits
     from coterie.machine.compute.torch_device import best_device
     from coterie.machine.limits.resources import granted_cores
     from coterie.model_split import StageMachine
@@ -153,6 +153,7 @@ def _local_machines(options: ModelPlanOptions) -> list[StageMachine]:
     announce_device(num_agents=num_agents)
     measured = measure_each_device(best_device(), min(num_devices, num_agents))
     gpu_bits = default_gpu_bits(best_device())
+    cpu_bits = default_cpu_bits(best_device()) if options.full else 32
     base_bytes = 0 if gpu_bits else PROCESS_BYTES
     machines = []
     for number, own_bytes in enumerate(memory_bytes_by_agent(None, num_agents)):
@@ -161,5 +162,7 @@ def _local_machines(options: ModelPlanOptions) -> list[StageMachine]:
         # Stages take turns when they generate, so each has at least one core to itself.
         speeds = share * flops_per_s, max(share, min(1.0, 1 / granted_cores())) * read_bytes_per_s
         sizes = limit or own_bytes, base_bytes
-        machines.append(StageMachine(f"agent-{number}", *sizes, *speeds, gpu_bits=gpu_bits))
+        machines.append(
+            StageMachine(f"agent-{number}", *sizes, *speeds, gpu_bits=gpu_bits, cpu_bits=cpu_bits)
+        )
     return machines

@@ -96,6 +96,7 @@ class StageMode:
     num_tokens: int = 0  # in a micro-batch
     num_in_flight: int = 1
     gpu_bits: int = 0  # in which a GPU computes, or 0 on a CPU
+    cpu_bits: int = 32  # in which a CPU trains
 
 
 @dataclass(frozen=True)

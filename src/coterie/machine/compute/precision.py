@@ -138,3 +138,8 @@ def _pass_s(device: torch.device, dtype: torch.dtype) -> float:
 def default_gpu_bits(device: str) -> int:
     """Return the bits that `auto` means on a GPU, or 0 for a CPU."""
     return 0 if device == "cpu" else 8 * fastest_dtype(device).itemsize
+
+
+def default_cpu_bits(device: str) -> int:
+    """Return the bits that `auto` means for training on a CPU, or 32 for a GPU."""
+    return 8 * fastest_dtype(device).itemsize if device == "cpu" else 32

@@ -25,7 +25,7 @@ __all__ = ["SAFETY_FACTOR", "WEIGHT_BYTES", "Matrix", "Shards", "StageMode"]
 
 Work = Training | Generation
 
-VALUE_BYTES = 4  # Stages on a CPU compute in float32.
+VALUE_BYTES = 4  # of float32, which also bounds the activations of a CPU that trains in 16 bits
 PROCESS_BYTES = 450_000_000  # after importing torch and transformers
 RUNTIME_BYTES = 60_000_000  # for kernels, buffers and the slice of a matrix that is converted
 KERNEL_BYTES = 40_000_000  # for the library that multiplies by integers
@@ -43,6 +43,7 @@ def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
     held_SS = RUNTIME_BYTES + weight_bytes(shards, mode.bits)
     if isinstance(work, Training):
         values_SS = _state_values(shards, work) + _activation_values(shards, mode)
+        held_SS += _cast_bytes(shards, work, mode)
     else:
         cached = (block.cached_values(work.context_tokens) for block in shards.size.blocks)
         values_SS = shards.summed([work.context_tokens * each + fixed for each, fixed in cached])
@@ -113,6 +114,15 @@ def _state_values(shards: Shards, work: Training) -> Matrix:
         return (1 + work.optimizer_values) * shards.total("adapter_params")
     temporary = 2 * shards.largest_tensor
     return (1 + work.optimizer_values) * shards.total("params") + temporary
+
+
+def _cast_bytes(shards: Shards, work: Training, mode: StageMode) -> Matrix | float:
+    """Return the size of the 16-bit copies of trained weights that backward passes need."""
+    if not work.trains_all or mode.cpu_bits == 32:
+        return 0.0
+    if mode.recomputes:
+        return WEIGHT_BYTES[16] * shards.largest("params")
+    return WEIGHT_BYTES[16] * mode.num_in_flight * shards.total("params")
 
 
 def _activation_values(shards: Shards, mode: StageMode) -> Matrix:

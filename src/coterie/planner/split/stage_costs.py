@@ -49,7 +49,7 @@ class StageCosts:
         cls, machine: StageMachine, shards: Shards, work: Work, num_tokens: int, num_later: int
     ) -> StageCosts:
         """Compute the costs of a micro-batch with `num_tokens`, or of one generated token."""
-        modes = _modes(shards.size, work, num_tokens, num_later, machine.gpu_bits)
+        modes = _modes(shards.size, work, num_tokens, num_later, machine)
         peaks = machine.base_bytes + np.stack([stage_bytes(shards, work, mode) for mode in modes])
         seconds = np.stack([_seconds(machine, shards, work, mode, num_tokens) for mode in modes])
         fits = shards.is_valid & (SAFETY_FACTOR * peaks <= machine.memory_bytes)
@@ -92,12 +92,13 @@ def _copy_bytes(shards: Shards, work: Work) -> Matrix:
 
 
 def _modes(
-    size: ModelSize, work: Work, num_tokens: int, num_later: int, gpu_bits: int
+    size: ModelSize, work: Work, num_tokens: int, num_later: int, machine: StageMachine
 ) -> list[StageMode]:
     exact_bits = 16 if size.stored_bits <= 16 else 32
-    gpu_bits = computed_bits(work, gpu_bits)
+    gpu_bits = computed_bits(work, machine.gpu_bits)
     if isinstance(work, Generation):
         return [StageMode(work.bits or exact_bits, gpu_bits=gpu_bits)]
+    cpu_bits = work.compute_bits or machine.cpu_bits
     usual = [16] if gpu_bits == 16 else sorted({exact_bits, 32})
     choices = [32] if work.trains_all else [work.bits] if work.bits else usual
     most_tokens = max(num_tokens, work.longest_tokens)
@@ -106,7 +107,7 @@ def _modes(
     spares = [1] if work.always_recomputes else [num_later, 1]
     depths = dict.fromkeys(min(max_in_flight(num_later, n), work.num_examples) for n in spares)
     return [
-        StageMode(bits, recomputes, most_tokens, num_in_flight, gpu_bits)
+        StageMode(bits, recomputes, most_tokens, num_in_flight, gpu_bits, cpu_bits)
         for bits in choices
         for recomputes in ([True] if work.always_recomputes else [False, True])
         for num_in_flight in depths

@@ -92,8 +92,7 @@ class PretrainedSplit:
         """Build a shard from the pretrained weights."""
         spec = spec_of(job)
         source = accepted_source(job, values)
-        is_plain = spec.precision == "auto" and device == "cpu"  # as the planner assumes
-        dtype = torch.float32 if is_plain else training_dtype(spec.precision, device)
+        dtype = training_dtype(spec.precision, device)
         options = ShardOptions(bits, spec.lora, spec.lora is None, job.seed, device, dtype)
         built = build_shard(source, shard, open_weights(source), options)
         if spec.lora and spec.adapter:
