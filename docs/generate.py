@@ -315,6 +315,8 @@ VARIABLES = {
         "HF_ENDPOINT": "The URL of a mirror of the Hub. Set it on every machine that downloads.",
         "HF_HOME": "The folder of the Hub's cache, and of received and converted models.",
         "HF_ASSETS_CACHE": "A separate folder for received and converted models.",
+        "USE_HUB_KERNELS": "With `1`, built-in tasks on this machine may download and run "
+        "[kernels from the Hub](../install.md#pytorch-for-your-gpu).",
         "TORCH_CUDNN_SDPA_DEPRIORITIZED": "With `0`, text models keep cuDNN's attention. Coterie "
         "otherwise switches it off, because it builds a plan for each new length.",
         "PYTORCH_ENABLE_MPS_FALLBACK": "Commands set it on macOS, so that missing operators run "

@@ -13,7 +13,7 @@ from coterie.config.images_spec import ImagesSpec
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config, load_image_processor
 from coterie.data.pretrained.task_model import locate_pretrained
-from coterie.data.pretrained.whole_model import head_weights, load_model
+from coterie.data.pretrained.whole_model import build_model, head_weights, load_model
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_internals import BatchNorm
 from coterie.runs.signature import Signature
@@ -91,7 +91,7 @@ def pretrained_classifier(source: str, classes: Sequence[str], is_pretrained: bo
     model: nn.Module
     if not is_pretrained:
         with pretrained_errors(source):
-            model = transformers.AutoModelForImageClassification.from_config(**options)
+            model = build_model(transformers.AutoModelForImageClassification, **options)
         return model
     model = load_model(source, "AutoModelForImageClassification", new_weights=_new_head, **options)
     *_, head = (part for part in model.modules() if isinstance(part, nn.Linear | nn.Conv2d))

@@ -22,7 +22,7 @@ from coterie.data.features.table_codes import Code, codes_of, num_tokens
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config, without_warnings
 from coterie.data.pretrained.task_model import locate_version
-from coterie.data.pretrained.whole_model import load_model
+from coterie.data.pretrained.whole_model import build_model, load_model
 from coterie.errors import JobError
 from coterie.machine.compute.torch_device import move_tensor
 from coterie.machine.dependencies.torch_modules import device_of
@@ -158,7 +158,7 @@ def load_encoder(
             encoder = load_model(source, "AutoModel", **options)
     else:
         with pretrained_errors(source):
-            encoder = transformers.AutoModel.from_config(**options)
+            encoder = build_model(transformers.AutoModel, **options)
     if "add_pooling_layer" in inspect.signature(type(encoder)).parameters:
         encoder.pooler = None
     return encoder

@@ -24,6 +24,7 @@ from coterie.data.pretrained.model_files import (
 from coterie.data.pretrained.private_models import is_withheld_folder
 from coterie.data.pretrained.received_models import received_model
 from coterie.errors import JobError, quoted
+from coterie.machine.dependencies.hub_kernels import without_hub_kernels
 
 BITS_KEY = "coterie.bits"
 PEFT_PREFIX = "base_model.model."
@@ -100,6 +101,7 @@ def _check_vocabulary(base: Any, folder: Path) -> None:
             )
 
 
+@without_hub_kernels()  # PEFT imports bitsandbytes.
 def apply_adapter(base: nn.Module, folder: Path) -> nn.Module:
     """Add a stored adapter to a model, or raise JobError if a weight is missing or left over."""
     import peft

@@ -23,6 +23,7 @@ from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
 from coterie.data.pretrained.prefetch import load_patiently, prefetch
 from coterie.errors import JobError
 from coterie.machine.compute.torch_device import avoid_cudnn_attention, fork_random_state
+from coterie.machine.dependencies.hub_kernels import check_needs_no_hub_kernel, without_hub_kernels
 
 # Published files often omit counters and indices, which a model computes itself.
 COMPUTED = (".num_batches_tracked", ".position_ids", ".relative_position_index")
@@ -64,6 +65,7 @@ def load_model(
     if model.main_input_name == "input_ids":  # Texts have many lengths.
         avoid_cudnn_attention()
     _check_dequantized(model, source, report["unexpected_keys"])
+    check_needs_no_hub_kernel(model)
     new = set(new_weights(model) if new_weights else ())
     missing = _without_optional(model, set(report["missing_keys"]) - new)
     if not needs_head and missing and missing <= head_weights(model):
@@ -93,16 +95,24 @@ def read_model(model_class: Any, source: str | Path, **options: Any) -> tuple[An
         prefetch(name, options.get("revision"), True, options["trust_remote_code"])
     # The caller decides whether a missing weight matters.
     quiet = without_warnings(_logger.name, "LOAD REPORT", "both are absent", "both are present")
-    with without_progress_bars(), quiet, fork_random_state():
+    with without_progress_bars(), quiet, fork_random_state(), without_hub_kernels() as no_kernels:
         try:
             model, report = load_patiently(
-                lambda: model_class.from_pretrained(name, **options), source
+                lambda: model_class.from_pretrained(name, **options, **no_kernels), source
             )
         except RuntimeError as error:
             if "conversion of the weights" not in str(error):
                 raise
             raise contradiction(source, "the parts of a fused weight do not fit") from error
     return model, report
+
+
+def build_model(model_class: Any, config: Any, **options: Any) -> Any:
+    """Return a model with random weights. `options` are arguments of `from_config`."""
+    with without_hub_kernels():
+        model = model_class.from_config(config, **options)
+    check_needs_no_hub_kernel(model)
+    return model
 
 
 def head_weights(model: Any) -> set[str]:

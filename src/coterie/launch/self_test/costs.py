@@ -19,6 +19,7 @@ from coterie.llm.kernels.packed_matrix import packed_kernels
 from coterie.machine.compute.device_speed import measure_speed
 from coterie.machine.compute.precision import pretrained_dtype, training_dtype
 from coterie.machine.compute.torch_device import device_time_s, used_bytes
+from coterie.machine.dependencies.hub_kernels import without_hub_kernels
 from coterie.serving.loading.load import load
 from coterie.tasks.supervised import Supervised
 from coterie.training.job_setup import setup_from_job
@@ -71,7 +72,8 @@ def of_fine_tuning(trial: runs.Trial) -> Outcome:
 
     def plain() -> Step:
         config = peft.LoraConfig(r=runs.RANK, target_modules="all-linear")
-        model = peft.get_peft_model(trial.load_base(dtype), config).train()
+        with without_hub_kernels():
+            model = peft.get_peft_model(trial.load_base(dtype), config).train()
         trained = [each for each in model.parameters() if each.requires_grad]
         optimizer = torch.optim.SGD(trained, momentum=0.5)
         scaler = torch.amp.GradScaler(device, enabled=dtype == torch.float16)

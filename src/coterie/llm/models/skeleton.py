@@ -13,6 +13,7 @@ from torch.overrides import TorchFunctionMode
 
 from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
+from coterie.data.pretrained.whole_model import build_model
 from coterie.errors import JobError, quoted
 from coterie.llm.models.description import (
     AUTO_CLASSES,
@@ -57,13 +58,16 @@ def new_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
     revision = {"code_revision": source.commit} if _loads_code(source, config, auto_class) else {}
     try:
         with seeded(0, "weights"):
-            model = getattr(transformers, auto_class).from_config(
+            model = build_model(
+                getattr(transformers, auto_class),
                 config,
                 dtype=dtype,
                 trust_remote_code=source.trust_remote_code,
                 experts_implementation="eager",  # the others need all experts converted at once
                 **revision,
             )
+    except JobError:  # It is also a ValueError.
+        raise
     except ValueError as error:
         raise JobError(
             f"{source.name} cannot be built as a causal language model ({quoted(error):.200}). "

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from coterie.config.installed import require_package
 from coterie.llm.training.step_memory import CPU_SLICE_VALUES, GPU_SLICE_VALUES
+from coterie.machine.dependencies.hub_kernels import without_hub_kernels
 
 QUANTIZATION_BLOCK = 64  # the number of values that share a float32 scale
 
@@ -71,6 +72,7 @@ class PlainMatrix:
 class BitsAndBytesMatrix:
     """A matrix in the 8-bit format of bitsandbytes, or in its NF4 format."""
 
+    @without_hub_kernels()
     def __init__(self, values: Tensor, bits: int, device: torch.device) -> None:
         require_package("bitsandbytes", f"storing weights in {bits} bits")
         from bitsandbytes import functional

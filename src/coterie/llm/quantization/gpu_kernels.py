@@ -29,6 +29,7 @@ from coterie.llm.quantization.frozen import (
 from coterie.llm.quantization.integer_matrix import IntegerMatrix, pack_codes, unpack_codes
 from coterie.llm.quantization.quantized_matrix import JoinedCodes, ScaledCodes
 from coterie.machine.compute.torch_device import device_time_s, is_before_ampere
+from coterie.machine.dependencies.hub_kernels import without_hub_kernels
 from coterie.machine.dependencies.torch_internals import int4_product
 
 Product = Callable[[Tensor], Tensor]
@@ -275,7 +276,8 @@ def _nf4_product(matrix: BitsAndBytesMatrix | ScaledCodes, dtype: torch.dtype) -
         parts = [(matrix.codes, matrix.scales)] if has_layout and matrix.table.shape[1] == 2 else []
     if not parts:
         return None
-    from bitsandbytes import functional, matmul_4bit
+    with without_hub_kernels():
+        from bitsandbytes import functional, matmul_4bit
 
     table = functional.get_4bit_type("nf4", device=parts[0][0].device)
     if isinstance(matrix, ScaledCodes) and not matrix.table.equal(

@@ -20,6 +20,7 @@ from coterie.config.language_model import LoraSpec
 from coterie.errors import JobError, quoted
 from coterie.llm.models.description import blocks_of, encoders_of
 from coterie.llm.training.full_modules import copied_in_float32, full_module_names
+from coterie.machine.dependencies.hub_kernels import without_hub_kernels
 
 ANY_NUMBER = "*"
 _FIRST_NUMBER = re.compile(r"(?<=\.)\d+(?=\.)")
@@ -183,6 +184,7 @@ def _peft_adapts(base: Any, patterns: Sequence[str]) -> bool:
     return adapted == set(_expanded(base, patterns))
 
 
+@without_hub_kernels()  # PEFT imports bitsandbytes.
 def _adapted(
     base: Any,
     lora: LoraSpec,

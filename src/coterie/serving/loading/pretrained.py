@@ -19,25 +19,32 @@ from coterie.errors import JobError
 from coterie.llm.models.description import AUTO_CLASSES, TEXT_CLASS, model_class
 from coterie.llm.models.skeleton import empty_model
 from coterie.llm.models.weight_reader import WeightFormat, load_frozen
-from coterie.llm.quantization.quantized import is_from_gguf, quantization_of
+from coterie.llm.quantization.quantized import BITSANDBYTES, is_from_gguf, quantization_of
 from coterie.llm.quantization.quantized_model import can_load_compactly, load_quantized
 from coterie.machine.compute.precision import dtype_name, pretrained_dtype
+from coterie.machine.dependencies.hub_kernels import allows_hub_kernels
 from coterie.serving.loading.language_run import round_base
 from coterie.serving.loading.source import Source
 from coterie.serving.models.sentence_embeddings import MODULES_FILE, has_pooling
 
 
 def load_pretrained(folder: Path, device: str) -> Any:
-    """Load a whole model. On a GPU, the kernels of its own format run a quantized one."""
+    """Load a whole model. On a GPU, a quantized one uses its format's own kernels if it may."""
     source = _compact_source(folder)
     if source and is_from_gguf(source.config):
         return load_frozen(source, WeightFormat(16, torch.device(device))).eval()
-    if device == "cpu" and source:
-        return load_quantized(source, torch.float32).eval()
+    if source and (device == "cpu" or not _has_own_kernels(source)):
+        return load_quantized(source, pretrained_dtype(source.config.get("dtype"), device)).eval()
     # Some embedding models still name the architecture with which they were pretrained.
     needs_head = not has_pooling(folder)
     dtype = _dtype_on(device, folder) if needs_head else "auto"
     return load_model(folder, needs_head=needs_head, dtype=dtype, device=device)
+
+
+def _has_own_kernels(source: ModelSource) -> bool:
+    """The kernels of bitsandbytes are installed, and those of FP8 and MXFP4 come from the Hub."""
+    quantization = quantization_of(source.config)
+    return allows_hub_kernels() or bool(quantization and quantization.method == BITSANDBYTES)
 
 
 def open_adapter(folder: Path, device: str = "cpu", *, is_compact: bool = True) -> Any:

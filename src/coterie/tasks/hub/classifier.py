@@ -13,7 +13,7 @@ from coterie.data.features.table_codes import num_tokens
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.task_model import locate_pretrained
-from coterie.data.pretrained.whole_model import head_weights, load_model
+from coterie.data.pretrained.whole_model import build_model, head_weights, load_model
 from coterie.tasks.hub.model import with_classes
 from coterie.tasks.hub.padding import SKIPPING_PASS_TOKENS, can_skip_padding, skipping_padding
 from coterie.tasks.optimizers import IS_HEAD
@@ -41,7 +41,7 @@ class TextClassifier(nn.Module):
             self.model: Any = load_model(source, kind.__name__, new_weights=_new_weights, **options)
         else:
             with pretrained_errors(source):
-                self.model = kind.from_config(**options)
+                self.model = build_model(kind, **options)
         known = [name for _, name in sorted(load_config(source).id2label.items())]
         for parameter in _last_layer(self.model).parameters():
             if spec.classes and sorted(known) == sorted(spec.classes):
