@@ -5,12 +5,12 @@ import pytest
 from coterie.launch.processes.script_exits import ScriptExitWait
 
 
-@pytest.mark.parametrize("is_stopped", [False, True])
-def test_only_a_stopped_run_gives_up_and_says_so(is_stopped):
+@pytest.mark.parametrize("is_terminated", [False, True])
+def test_only_sigterm_ends_the_wait(is_terminated):
     logged = []
     wait = ScriptExitWait(logged.append, began_s=100.0)
-    assert not any(wait.is_over(["a"], is_stopped, now_s) for now_s in (101.0, 111.0, 112.0))
+    assert not any(wait.is_over(["a"], is_terminated, now_s) for now_s in (101.0, 111.0, 112.0))
     assert ["Waiting" in event.text for event in logged] == [True]
-    assert wait.is_over(["a"], is_stopped, 9_000.0) == is_stopped
-    assert ("may be incomplete" in logged[-1].text) == is_stopped
-    assert wait.is_over([], is_stopped, 9_001.0)
+    assert wait.is_over(["a"], is_terminated, 9_000.0) == is_terminated
+    assert ("SIGTERM has ended" in logged[-1].text) == is_terminated
+    assert wait.is_over([], is_terminated, 9_001.0)

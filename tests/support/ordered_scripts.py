@@ -13,6 +13,7 @@ from coterie.launch.start.choose_trainer import script_job
 from coterie.scripts.user_loop.group_agent import ScriptContext
 from coterie.scripts.user_loop.script import run_script
 from coterie.transport.control import messages
+from coterie.transport.control.file_chunks import FileAssembler
 
 
 class Relaunched(BaseException):
@@ -53,6 +54,14 @@ class Orders:
                 return vector_N
         return None
 
+    @property
+    def checkpoint(self) -> Mapping[str, bytes]:
+        assembler = FileAssembler()
+        for message in self.sent:
+            if isinstance(message, messages.StateChunk):
+                assembler.add(message)
+        return assembler.files
+
     def kinds(self) -> list[str]:
         """The kinds of messages that were sent, and printed lines."""
         return [m.text if isinstance(m, messages.ScriptOutput) else m.kind for m in self.sent]
@@ -72,6 +81,8 @@ def block(first: int, data_epoch: int = 0) -> messages.Block:
 
 MEMBERSHIP = messages.Membership(version=1, members=("agent-0",))
 STOP = messages.Stop(reason="enough")
+CTRL_C = messages.Stop(reason="interrupted", signal="SIGINT")
+SAVE = messages.SendState(group_version=1, ticket=2, includes_model=True, is_interrupted=True)
 
 
 def offer_epoch(data_epoch: int) -> messages.OfferEpoch:

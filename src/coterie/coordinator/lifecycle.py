@@ -458,6 +458,7 @@ def finish(run: Run) -> Steps:
     if run.is_suspending and not run.progress.script_end_reason:
         run.send_to_all(messages.Dismissal())
         return
+    is_interrupted = run.stop_message().signal is not None
     stop_scripts(run)
     for name in [name for name, member in members.items() if member.ready is None]:
         del members[name]  # it has just connected, and has nothing to save
@@ -470,7 +471,7 @@ def finish(run: Run) -> Steps:
     yield Wait(lambda: not alive(), "scripts to end", alive)
     complete_output(run)
     has_ended = run.progress.script_end_reason or run.has_final_weights(run.progress.main_agent)
-    run.has_script_finished = bool(has_ended)
+    run.has_script_finished = bool(run.progress.script_end_reason if is_interrupted else has_ended)
     if run.job.is_queued_script and not (has_ended or run.stop_reason):
         fall_back_to_checkpoint(run, "The script's main process was lost after the last step")
 

@@ -1,9 +1,10 @@
-"""Ends a queued script wherever it stands when the pool interrupts it."""
+"""Ends a script wherever it stands, after SIGTERM or when the pool interrupts it."""
 
 from __future__ import annotations
 
 import threading
 from contextlib import suppress
+from typing import NoReturn
 
 import psutil
 
@@ -12,6 +13,8 @@ from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.errors import EXIT_TERMINATED
 from coterie.machine.files.open_files import flush_open_files
 from coterie.scripts.write_watcher import current_watcher
+from coterie.transport.control.channel import ControlClient
+from coterie.transport.control.messages import Goodbye
 
 
 def prepare_suspension(dismissed: threading.Event | None = None) -> None:
@@ -22,9 +25,21 @@ def prepare_suspension(dismissed: threading.Event | None = None) -> None:
         threading.Thread(target=_exit_after, args=(dismissed,), daemon=True).start()
 
 
+def terminate_script(client: ControlClient) -> NoReturn:
+    """Leave the run, and end the script's process as SIGTERM would."""
+    if script_sigterm.agent_handler is None:  # The process is not the agent's own, as on Ray.
+        raise SystemExit
+    before_leaving.extend([_finish_files, lambda: client.send(Goodbye()), client.close])
+    _exit()
+
+
 def _exit_after(dismissed: threading.Event) -> None:
     dismissed.wait()
     before_leaving.append(_kill_children)  # It comes last, since the script would notice it.
+    _exit()
+
+
+def _exit() -> NoReturn:
     exit_without_unwinding(EXIT_TERMINATED if was_terminated() else 0)
 
 

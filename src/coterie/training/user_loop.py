@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from coterie.errors import CoterieError, NonFiniteError
 from coterie.leases import Lease, clip_spans, cut_round
+from coterie.transport.control.messages import StopSignal
 
 # Expected samples of this step and of later ones; computed only where batches are prefetched.
 UpcomingBatches = Callable[[], Sequence[Sequence[int]]]
@@ -140,5 +141,5 @@ class UserLoop(Protocol):
     def request_epoch(self, data_epoch: int) -> bool:
         """End all earlier epochs, and return whether the loop begins this one."""
 
-    def end(self) -> None:
-        """End the loop, and return once its script has come to its end."""
+    def end(self, signal: StopSignal | None) -> None:
+        """End or interrupt the loop, and return once its script has come to its end."""

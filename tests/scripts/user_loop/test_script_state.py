@@ -359,7 +359,7 @@ def test_state_that_cannot_be_restored_is_refused(value, text):
 @pytest.mark.parametrize(("train", "is_warned"), [(decayed_by_hand, True), (scheduled, False)])
 def test_epochs_that_follow_the_end_of_the_run_are_reported(train, is_warned):
     (agent,) = run_agents(train, {"a": [group(1, "a"), *steps(1, 0, 6, {"a": 8}), STOP]})
-    assert ["They did not train" in text for text in agent.warnings] == [True] * is_warned
+    assert ["without training" in text for text in agent.warnings] == [True] * is_warned
 
 
 @pytest.mark.parametrize(

@@ -122,7 +122,7 @@ class Worker(GroupMember):
                 if self.global_params_N is not None:
                     self.learner.load_vector(self.global_params_N)
                 yield from self._catch_up(is_final=True)
-                yield effects.AwaitUserLoop(user_loop.end)
+                yield effects.AwaitUserLoop(partial(user_loop.end, stop.order.signal))
             close_environments(self.learner.task)  # The process may be ended after its goodbye.
             yield effects.SendMessage(Goodbye(reason=self.raised_reason))
             return str(stop)
@@ -394,6 +394,8 @@ class Worker(GroupMember):
             if order.next_epoch is not None:
                 self.learner.end_epoch(order.next_epoch, order.epoch_loss, order.epoch_scores)
             snapshot = self.snapshot()
+            if self.script_state and order.is_interrupted:
+                snapshot.private["script"] = snapshot.private["script"] | {"is_interrupted": True}
             files = {state_file(self.name): snapshot.state_parts()}
             if order.includes_model or order.offers_weights:
                 model = weights_to_send(self.learner, snapshot.weights, order.held_frozen)

@@ -305,7 +305,10 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             if min(heard_s, default=run.now_s) >= failed_s + SETTLE_S and not is_settling:
                 self._handle_failure(attempt)
         elif not is_running:
-            run.has_begun = run.has_script_finished = True
+            run.has_begun = True
+            # A script's handler may have ended it early. A queued script has none.
+            has_had_sigterm = self._should_terminate(attempt) and not run.job.is_queued_script
+            run.has_script_finished = not has_had_sigterm
             if attempt.first_step_s is None and (run.is_resumed or run.num_attempts > 1):
                 run.notes.append(NO_STEP_NOTE)
             self._end(SCRIPT_ENDED)
@@ -387,7 +390,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 order = attempt.orders.get(name) or RankOrder(attempt=attempt.number)
                 requests = {
                     "num_save_requests": attempt.num_save_requests,
-                    "should_terminate": self._should_terminate(attempt),
+                    "should_terminate": self._should_terminate(attempt) or run.is_terminated,
                     "should_stop": self._should_stop,
                 }
                 order = order.model_copy(update=requests)

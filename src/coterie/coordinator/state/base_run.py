@@ -49,6 +49,7 @@ class BaseRun:
         self.limits = Limits(job.until)
         self.patience = {"": Patience(job)}  # Separate tasks have one for each learner.
         self.stop_reason = ""  # why it ends early, with a checkpoint
+        self.is_terminated = False  # whether SIGTERM has stopped it, and not Ctrl-C or a request
         self.is_save_requested = False  # separate tasks ignore this, as they are saved continually
         self.failure = self.failure_traceback = ""  # a traceback is kept only for the user's code
         self.is_model_lost = False  # no living agent holds the trained model
@@ -59,7 +60,7 @@ class BaseRun:
         self.last_saving_s = 0.0  # when an agent last sent or wrote a part of its state
         self.has_sent_sigterm = False  # to the handlers of scripts; no checkpoint may follow
         self.is_abandoned = False  # it has ended without waiting for stuck agents
-        self.has_script_finished = False  # It has reached its last line, perhaps despite a stop.
+        self.has_script_finished = False  # It has reached its last line without an interruption.
         self.is_done = False
 
     @property

@@ -28,6 +28,7 @@ from coterie.planner.deterministic import (
 from coterie.planner.partition.batch_shares import share_slack
 from coterie.planner.partition.pipelines import cuts_of
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.sync.parser import parse
 from coterie.transport.control import messages
@@ -340,7 +341,10 @@ class Run(BaseRun):
     def stop_message(self) -> messages.Stop:
         """Return the message that tells agents why the run is over."""
         reason = self.stop_reason or self.reached_limit()
-        return messages.Stop(reason=reason, at_once=bool(self.final_failure))
+        signal: messages.StopSignal | None = None
+        if reason == INTERRUPTED and self.job.script is not None:
+            signal = "SIGTERM" if self.is_terminated else "SIGINT"
+        return messages.Stop(reason=reason, at_once=bool(self.final_failure), signal=signal)
 
     def has_final_weights(self, name: str) -> bool:
         """Return whether an agent holds the trained weights at the end of training."""

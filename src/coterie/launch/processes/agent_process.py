@@ -81,7 +81,7 @@ from coterie.scripts.agent_folder import AgentFolder
 from coterie.scripts.ranks.agent import RankAgent, RankHosting
 from coterie.scripts.ranks.contract import RunAccess
 from coterie.scripts.relaunch import JoinCommand, Relauncher, exit_for_relaunch
-from coterie.scripts.suspension import prepare_suspension
+from coterie.scripts.suspension import prepare_suspension, terminate_script
 from coterie.scripts.user_loop.group_agent import ScriptContext
 from coterie.scripts.user_loop.main_module import become_script
 from coterie.scripts.user_loop.script import run_script
@@ -340,6 +340,7 @@ def _run_job(
             )
             watch = partial(joined.folder.watch_script, is_resumed=bool(files), name=hello.name)
             context = replace(context, watch_files=watch, note_progress=client.note_progress)
+            context = replace(context, terminate=partial(terminate_script, client))
             if joined.may_retry:
                 context = replace(context, retry=joined.relauncher.retry)
             return _run_script(context, joined.relauncher), False

@@ -69,6 +69,7 @@ from coterie.runs.checkpoints.staged_files import (
 )
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
+from coterie.runs.folder.requests import take_request
 from coterie.runs.folder.run_folder import first_step_s, resumes_without_checkpoint, write_job_file
 from coterie.runs.folder.run_lock import share_lock
 from coterie.runs.limits import BUDGET_KEYS, INTERRUPTED
@@ -140,6 +141,7 @@ class CoordinatorProcess:
         if self.job.script is not None:
             log = StoredEvents(run_folder / EVENTS_FILE) if self.job.agents.in_pool else past_events
             self.coordinator.restore_agreements(log)
+        self._is_terminated = False
         self._will_restart = False  # if so, remote agents reconnect with the same keys
         self._parameter_server = ServerProcess(
             run_folder, endpoint, launcher_pid, fork_server=fork_server
@@ -216,13 +218,15 @@ class CoordinatorProcess:
         while True:
             running = sorted(filter(run.has_final_weights, self._agents.running_agents()))
             self._recorder.poll_requests()
-            is_complete = run.script_end_reason and not run.failure
-            is_stopped = self._recorder.is_interrupted or not is_complete
-            if wait.is_over(running, is_stopped, time.monotonic()):
+            is_terminated = self._is_terminated and not run.has_sent_sigterm  # to a handler
+            if wait.is_over(running, is_terminated, time.monotonic()):
                 break
             mark_alive()
             select.select([wakeup_socket], [], [], TICK_S)
             drain(wakeup_socket)
+        if running:
+            run.has_script_finished = False
+            run.stop_reason = run.stop_reason or INTERRUPTED
         for name in filter(run.has_final_weights, run.own_agents or ()):
             if name == run.main_agent and not run.failure:
                 show_late_output(self._run_folder / f"{name}.log", self._recorder.log)
@@ -233,7 +237,7 @@ class CoordinatorProcess:
         main = "" if run.failure else run.main_agent
         # Agents that were dismissed after SIGTERM send their last files before they exit.
         if self._offer.shares_written_files and (run.is_parked or not run.is_model_lost):
-            is_final = self.job.is_queued_script and run.has_script_finished
+            is_final = run.has_script_finished
             self._hub.finish(lambda: "" if self._recorder.is_interrupted and not is_final else main)
 
     def _offer_files(self) -> None:
@@ -279,6 +283,8 @@ class CoordinatorProcess:
 
     def _on_signal(self, number: int) -> None:
         if number == signal.SIGTERM:
+            if not self._recorder.is_interrupted:  # After Ctrl-C, a request precedes the signal.
+                self._is_terminated = not take_request(self._run_folder, "stop")
             self._recorder.is_interrupted = True  # the signal may have arrived during a decision
             return
         self.close()  # stop at once, without saving the state
@@ -305,6 +311,7 @@ class CoordinatorProcess:
             run.is_save_requested = True
             recorder.is_save_requested = False
         if recorder.is_interrupted and not run.stop_reason:
+            run.is_terminated = self._is_terminated
             self.coordinator.stop(INTERRUPTED)
 
     def close(self) -> None:
@@ -474,8 +481,8 @@ class CoordinatorProcess:
             return EXIT_PARKED if run.is_parked else EXIT_MODEL_LOST
         if run.is_model_lost and in_pool and run.stop_reason == INTERRUPTED:
             run.failure = ""  # The pool resumes the run from its last checkpoint.
-        if run.is_suspending and run.has_script_finished:
-            run.stop_reason = ""  # Another start would repeat its closing code.
+        if run.stop_reason == INTERRUPTED and run.has_script_finished:
+            run.stop_reason = ""  # A resume would repeat its closing code.
         has_ended = bool(run.script_end_reason)
         has_begun = run.has_begun or run.is_auto_resumed or self._past_events or has_ended
         is_refused = bool(run.failure) and not has_begun

@@ -19,29 +19,26 @@ from coterie.scripts.user_loop.output.script_output import (
 from coterie.transport.control.messages import ScriptOutput
 
 NOTICE_AFTER_S = 10.0
-STOPPED_TIMEOUT_S = 30.0
+TERMINATED_TIMEOUT_S = 30.0
 JOINED_LINE = b"joined the run at "  # Earlier lines of an agent's log belong to another process.
 LATE_ERROR = re.compile(rb"^Exception (in thread|ignored in atexit)", re.MULTILINE)
 
 
 @dataclass
 class ScriptExitWait:
-    """Waits as long as Python would, unless the run was stopped.
-
-    A stopped script may never have reached the line that ends its threads.
-    """
+    """Waits as long as Python would, which is until they end or SIGTERM ends them."""
 
     log: Log
     began_s: float
     has_notified: bool = False
 
-    def is_over(self, running: Sequence[str], is_stopped: bool, now_s: float) -> bool:
+    def is_over(self, running: Sequence[str], is_terminated: bool, now_s: float) -> bool:
         """Return whether to stop waiting for these agents, and warn about a long wait."""
         if not running:
             return True
         what = f"the threads and exit handlers of the script on {format_names(running)}"
-        if is_stopped and now_s - self.began_s >= STOPPED_TIMEOUT_S:
-            text = f"The run has ended {what}. Files that they were writing may be incomplete."
+        if is_terminated and now_s - self.began_s >= TERMINATED_TIMEOUT_S:
+            text = f"SIGTERM has ended {what}. Resume the run to finish the script."
             self.log(RunWarning(text=text))
             return True
         if not self.has_notified and now_s - self.began_s >= NOTICE_AFTER_S:

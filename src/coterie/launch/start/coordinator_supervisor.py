@@ -8,12 +8,12 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, Any
 
 from coterie.debug_log import DEBUG_PREFIX
-from coterie.errors import EXIT_FAILED, EXIT_REFUSED, TrainingError
+from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError, TrainingError
 from coterie.launch.result import RunResult
 from coterie.launch.start.caller_requests import CallerRequests
 from coterie.launch.start.early_imports import SPLIT_COMMAND, take_split_standby
@@ -33,6 +33,7 @@ from coterie.machine.processes.fork_client import ForkServer
 from coterie.machine.processes.signals import call_on_interrupt
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.requests import send_request
 from coterie.runs.folder.run_folder import RunRefused
 from coterie.runs.folder.run_lock import descriptors_to_inherit
 from coterie.runs.limits import INTERRUPTED
@@ -64,7 +65,7 @@ def supervise_run(
     has_decided = False  # before a first decision, agents hold nothing that could be lost
     coordinator = _CoordinatorSupervisor(run_folder, resume, fork_server, is_split, requests)
     wait = requests.serve if requests else time.sleep
-    with call_on_interrupt(coordinator.interrupt), closing(coordinator):
+    with call_on_interrupt(coordinator.interrupt, coordinator.terminate), closing(coordinator):
         while True:
             for event in follow(
                 events_file, lambda: coordinator.popen.poll() is not None, wait, num_seen
@@ -238,6 +239,13 @@ class _CoordinatorSupervisor:
         return is_new and checkpoint.newest_checkpoint(self._run_folder) is not None
 
     def interrupt(self) -> None:
+        """Stop the run after Ctrl-C, which a request lets the coordinator tell from SIGTERM."""
+        if not self.is_stop_requested:
+            with suppress(CoterieError):  # The signal alone stops the run too.
+                send_request(self._run_folder, "stop")
+        self.terminate()
+
+    def terminate(self) -> None:
         """Ask the coordinator to save and stop. A second call stops it, a third kills it."""
         self.is_stop_requested = True
         if (number := next(self._remaining_signals, None)) is None:

@@ -76,8 +76,12 @@ class Alarm:
 
 
 @contextmanager
-def call_on_interrupt(on_interrupt: Callable[[], object]) -> Iterator[threading.Event]:
+def call_on_interrupt(
+    on_interrupt: Callable[[], object], on_sigterm: Callable[[], object] | None = None
+) -> Iterator[threading.Event]:
     """Call a function on Ctrl-C and SIGTERM, and acknowledge the first signal immediately.
+
+    If `on_sigterm` is given, SIGTERM calls that function instead.
 
     A repeated SIGTERM is ignored: a scheduler and a wrapper script may each send one, and the
     second would stop the run without saving. Only the main thread can receive signals. The
@@ -87,7 +91,7 @@ def call_on_interrupt(on_interrupt: Callable[[], object]) -> Iterator[threading.
     if threading.current_thread() is not threading.main_thread():
         yield signalled
         return
-    with _answered(signalled, signal.SIGINT, signal.SIGTERM), _handled(on_interrupt):
+    with _answered(signalled, signal.SIGINT, signal.SIGTERM), _handled(on_interrupt, on_sigterm):
         yield signalled
 
 
@@ -167,17 +171,19 @@ def _answered(signalled: threading.Event, *numbers: int) -> Iterator[None]:
 
 
 @contextmanager
-def _handled(on_interrupt: Callable[[], object]) -> Iterator[None]:
+def _handled(
+    on_interrupt: Callable[[], object], on_sigterm: Callable[[], object] | None = None
+) -> Iterator[None]:
     has_had_sigterm = False
 
     # Not a bound method: `signal` calls repr() on its handler, which may be that of a data set.
     def handle(number: int, frame: object) -> None:
         nonlocal has_had_sigterm
-        if number == signal.SIGTERM:
-            if has_had_sigterm:
-                return
+        if number != signal.SIGTERM:
+            on_interrupt()
+        elif not has_had_sigterm:
             has_had_sigterm = True
-        on_interrupt()
+            (on_sigterm or on_interrupt)()
 
     previous = {number: signal.signal(number, handle) for number in (signal.SIGINT, signal.SIGTERM)}
     try:

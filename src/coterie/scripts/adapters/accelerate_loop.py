@@ -117,7 +117,7 @@ class AccelerateLoop(AcceleratedTraining):
         try:
             loader.set_epoch(loader.iteration)
             self._begin_epoch(num_skipped)
-            if self.me.should_stop and not self.steps.is_catching_up:
+            if self.me.has_run_ended and not self.steps.is_catching_up:
                 # Scripts often print the last loss, or divide by the number of batches.
                 yield from self._give(loader, [Part(b, ()) for b in self.steps.batches.peek(1)])
             while group := self._next_group():
@@ -128,7 +128,8 @@ class AccelerateLoop(AcceleratedTraining):
             self._has_left_epoch = True
             # Within a step, the cause may be an exception, which the worker must receive instead.
             if not self.steps.is_open and adapted_script():
-                with suppress(SystemExit, CoterieError):  # A closing generator cannot raise them.
+                # A closing generator cannot raise an exception.
+                with suppress(SystemExit, CoterieError), self.steps.loop.deferring_interruption():
                     self.steps.leave_epoch()
             raise
         finally:
@@ -136,9 +137,12 @@ class AccelerateLoop(AcceleratedTraining):
 
     def note_common_action(self, action: str) -> None:
         """Note something that all agents should do at the same step, with the same weights."""
-        if not self.has_begun or self._peek_warning or self.me.should_stop:
+        if not self.has_begun:
             return
         steps = self.steps
+        steps.loop.interrupt_if_stopped()
+        if self._peek_warning or self.me.has_run_ended:
+            return
         if not (steps.is_open or steps.batches.peek(1)):
             return
         reason = f"the script {action} within an epoch"
@@ -181,7 +185,8 @@ class AccelerateLoop(AcceleratedTraining):
 
     def step(self) -> None:
         if not self.steps.is_open:
-            if self.me.should_stop:
+            if self.me.has_run_ended:
+                self.steps.loop.check_late_step()
                 return
             raise RealRanksNeeded(NO_BATCH_ERROR)
         if self._num_due:
@@ -308,7 +313,7 @@ class AccelerateLoop(AcceleratedTraining):
                 yield data
             finally:
                 self._model_loss.stop()
-            if not self._is_trained and not self.me.should_stop:
+            if not self._is_trained and not self.me.has_run_ended:
                 raise real_ranks_needed("shared/loop", "it skips or prefetches a batch")
 
 

@@ -138,6 +138,15 @@ class CountedLoop(ScriptLoop):
         yield
         self._clips = clips
 
+    @contextmanager
+    def deferring_interruption(self) -> Iterator[None]:
+        """Leave the interruption to a later call if the run is stopped within this block."""
+        interruption, self.interruption = self.interruption, None
+        try:
+            yield
+        finally:
+            self.interruption = interruption
+
     def clip_now(self) -> None:
         """Apply the clipping that belongs to a micro-batch, and not to the combined gradient."""
         clips, self._clips = self._clips, []

@@ -244,7 +244,7 @@ class LightningFit:
         self.update_rank()
         if self.steps.is_catching_up:
             self._progress.hold_weights()
-        elif self.me.should_stop:
+        elif self.me.has_run_ended:
             loop = self.trainer.fit_loop
             self.trainer.should_stop = True
             loop.min_epochs = loop.epoch_loop.min_steps = None

@@ -68,7 +68,7 @@ class RankLink(Protocol):
 
     @property
     def is_termination_requested(self) -> bool:
-        """Whether the script's own handler should receive SIGTERM."""
+        """Whether the script should receive SIGTERM."""
 
     def take_save_request(self) -> bool:
         """Return whether a snapshot was requested since the last call. Only rank 0 is told."""

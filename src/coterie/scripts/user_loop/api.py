@@ -74,7 +74,11 @@ class ScriptAgent(ABC):
     @property
     @abstractmethod
     def should_stop(self) -> bool:
-        """Whether the run has ended, in which case the script should leave its loop."""
+        """Whether the run has ended, in which case the script should leave its loop.
+
+        Once a script has read this, Ctrl-C and SIGTERM no longer interrupt it, and its code after
+        the loop also runs if the model is unfinished.
+        """
 
     @abstractmethod
     def report_loss(self, loss: Tensor | float) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
@@ -29,6 +30,7 @@ from coterie.errors import CoterieError, JobError, TrainingError, quoted
 from coterie.machine.compute.torch_device import fork_random_state, is_machine_error
 from coterie.machine.limits.cpu_quota import make_cores_reader
 from coterie.runs.checkpoints.best_weights import BestScore
+from coterie.scripts.interruption import Interruption
 from coterie.scripts.user_loop.api import ScriptAgent, T
 from coterie.scripts.user_loop.batches.batch_order import BatchOrder
 from coterie.scripts.user_loop.batches.data_fingerprint import take_fingerprint
@@ -124,9 +126,9 @@ LINKED_FOLDER_WARNING = (
     "the script ends. If it writes that name into a file, replace it there with the first one."
 )
 LATE_EPOCH_WARNING = (
-    "The script began further epochs after the run had ended. They did not train, so whatever it "
-    "logged or saved for them belongs to an earlier epoch. Loop over `me.epochs(n)`, or leave the "
-    "loop when `me.should_stop` is true."
+    "The run has reached its limit, so the script's remaining epochs evaluate and save the final "
+    "weights again without training. To skip them, loop over `me.epochs(n)`, or leave the loop "
+    "when `me.should_stop` is true."
 )
 AVERAGED_BUFFERS_WARNING = (
     "Training changes buffers of the model. Each agent updates them with its own samples, and they "
@@ -158,6 +160,7 @@ class ScriptContext:
     relaunch: Callable[[Relaunch], None] = lambda message: None  # returns only if that is refused
     note_progress: Callable[[], None] = lambda: None
     retry: Callable[[], None] | None = None  # starts the script again after a failed set-up
+    terminate: Callable[[], object] = sys.exit  # ends the script as SIGTERM would
     # See `AgentFolder.watch_script`.
     watch_files: Callable[[Callable[[], bool]], Callable[[], list[str]]] = lambda is_main: list
 
@@ -180,6 +183,7 @@ class GroupAgent(ScriptAgent):
         self._context = context
         self.name = context.hello.name
         self.note_progress = context.note_progress
+        self.interruption = Interruption(context.terminate)
         self._loop: ScriptLoop | None = None
         self._worker: Worker | None = None
         self._num_threads = torch.get_num_threads()
@@ -286,7 +290,7 @@ class GroupAgent(ScriptAgent):
             try:
                 yield
             finally:
-                self._final_status, self._has_ended_first = self.status, not self.should_stop
+                self._final_status, self._has_ended_first = self.status, not self.has_run_ended
                 self.end_set_up()
                 self.end_replay()
 
@@ -326,6 +330,12 @@ class GroupAgent(ScriptAgent):
 
     @property
     def should_stop(self) -> bool:
+        self.interruption.is_expected = True
+        return self.has_run_ended
+
+    @property
+    def has_run_ended(self) -> bool:
+        """Like `should_stop`, but without the promise that the script stops by itself."""
         return self._loop is not None and self._loop.is_over and not self._has_ended_first
 
     @property
@@ -465,7 +475,7 @@ class GroupAgent(ScriptAgent):
         self._num_epochs = min(first + num, starts.get(self._num_loops, first + num))
         self._loop.num_epochs = min(num_finished, self._num_epochs)
         for number in range(self._loop.num_epochs - first, self._num_epochs - first):
-            if self.should_stop:
+            if self.has_run_ended:
                 return
             yield number
             self._state.begin_epoch()
@@ -484,7 +494,7 @@ class GroupAgent(ScriptAgent):
     def _iterate_rollouts(self, loop: ScriptLoop, num: int) -> Iterator[tuple[int, int]]:
         loop.start_worker(self.start_worker)
         self.end_replay()
-        if self._state.has_missed_steps and not self.should_stop:
+        if self._state.has_missed_steps and not self.has_run_ended:
             self.warn(LATE_ROLLOUTS_WARNING)
         for number in self.epochs(num):
             loop.enter_epoch(self.start_worker)
@@ -517,24 +527,30 @@ class GroupAgent(ScriptAgent):
                 "me.prepare(...), and iterate over the prepared loader. If it only infers, pass "
                 "--script-mode real-ranks, and add --ranks 1 unless it divides its work by rank."
             )
-        if isinstance(self._loop.request, StepRequest) and self._loop.is_behind:
+        self._loop.interruption = None
+        if not self.interruption.was_delivered:
+            self._end_training(self._loop)
+        self._scores.wait()
+        self._loop.drain_requests(self._context.send)
+
+    def _end_training(self, loop: ScriptLoop) -> None:
+        """Check and complete the training of a script that has ended by itself."""
+        if isinstance(loop.request, StepRequest) and loop.is_behind:
             raise TrainingError(ENDED_BEHIND_ERROR)
-        if self.is_resumed and self._loop.is_behind:
+        if self.is_resumed and loop.is_behind:
             self.warn(ENDED_BEHIND_ERROR)
-        if self._loop.num_step_calls == self._loop.num_ignored_steps:
-            self._loop.raise_if_step_was_missed()
+        if loop.num_step_calls == loop.num_ignored_steps:
+            loop.raise_if_step_was_missed()
             if self._has_left_model_untrained():
                 raise TrainingError(NO_STEP_ERROR)
         self.leave_loop()
         if self._has_unshared_steps():
             self.warn(UNSHARED_STEPS_WARNING)
-        self._scores.wait()
-        self._loop.drain_requests(self._context.send)
 
     def _has_left_model_untrained(self) -> bool:
         """Return whether the script read batches but ended before any optimizer step was taken."""
         assert self._worker is not None
-        return self.has_had_batch() and not self.should_stop and not self._worker.learner.num_steps
+        return self.has_had_batch() and not (self.has_run_ended or self._worker.learner.num_steps)
 
     def _has_unshared_steps(self) -> bool:
         """Return whether the script left its loop between two synchronisations of local steps."""
@@ -697,6 +713,7 @@ class GroupAgent(ScriptAgent):
         context = self._context
         assert loop is not None
         assert self.things is not None
+        loop.interruption = self.interruption
         num_prepared = len(self.things.schedulers)
         if self.shares_schedulers:
             self.things = self.things.with_own_schedulers(self._optimizers.values())

@@ -486,8 +486,7 @@ class ScriptLoop(StepSupply):
             return None
         self.is_peeking = False
         self.is_idle = self._is_discarding
-        if self._num_late_epochs:
-            self.on_step_in_late_epoch()
+        self.check_late_step()
         if self.is_over or self._is_discarding:
             return None
         if self.open_step is None:
@@ -498,6 +497,14 @@ class ScriptLoop(StepSupply):
         self.num_epochs = self.num_epochs + self._is_epoch_undone
         self._is_epoch_undone = False
         return self.open_step
+
+    def check_late_step(self) -> None:
+        """Interrupt a script that has been told of a stop, and yet trains in another epoch."""
+        if not self._num_late_epochs:
+            return
+        if self.interruption and (signal := self.stop_signal):
+            self.interruption.enforce(signal)
+        self.on_step_in_late_epoch()
 
     def _submit(self, step: OpenStep) -> None:
         assert isinstance(self._request, StepRequest)

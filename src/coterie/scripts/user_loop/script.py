@@ -169,7 +169,7 @@ def _execute_script(context: ScriptContext, agent: GroupAgent) -> None:
     path = script.locate(job.root)
     try:
         with (
-            _ending_after_sigterm(agent),
+            _ending_after_stop(agent),
             as_main(path, script.args),
             repeatable(job.deterministic),
             adapters_installed(agent, path, context),
@@ -190,13 +190,13 @@ def _warn_if_repeated(context: ScriptContext, agent: GroupAgent) -> None:
 
 
 @contextmanager
-def _ending_after_sigterm(agent: GroupAgent) -> Iterator[None]:
-    """Let a script end in any way once it has had SIGTERM, because the run is over by then."""
+def _ending_after_stop(agent: GroupAgent) -> Iterator[None]:
+    """Let an interrupted script end in any way, because the run is over by then."""
     try:
         yield
     except BaseException as error:
-        if not script_sigterm.was_delivered:
+        if not (script_sigterm.was_delivered or agent.interruption.was_delivered):
             raise
         if isinstance(error, Exception) and not isinstance(error, CoterieError):
             print(hide_secrets(describe_error(error)), file=sys.stderr)
-            agent.warn(f"After SIGTERM, the script raised {quoted(error)}")
+            agent.warn(f"After the run was stopped, the script raised {quoted(error)}")

@@ -16,6 +16,7 @@ from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.training.user_loop import (
     Successor,
 )
+from coterie.transport.control.messages import StopSignal
 
 
 @dataclass(frozen=True)
@@ -40,6 +41,7 @@ class EndRequest:
 
     error: BaseException | None = None
     is_abrupt: bool = False  # the worker has left without handing over the final weights
+    signal: StopSignal | None = None  # that interrupts the script
 
 
 LoopRequest = StepRequest | EpochRequest | EndRequest
@@ -53,7 +55,7 @@ class ThreadHandoff:
     >>> handoff.start_worker(lambda: answers.append(handoff.ask(EpochRequest(0))))
     EpochRequest(data_epoch=0)
     >>> handoff.answer(True), answers
-    (EndRequest(error=None, is_abrupt=True), [True])
+    (EndRequest(error=None, is_abrupt=True, signal=None), [True])
     """
 
     def __init__(self) -> None:

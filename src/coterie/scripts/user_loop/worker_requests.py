@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from coterie.scripts.interruption import Interruption
 from coterie.scripts.user_loop.thread_handoff import (
     EndRequest,
     EpochRequest,
@@ -15,7 +16,7 @@ from coterie.scripts.user_loop.thread_handoff import (
 from coterie.training.user_loop import (
     LoopEnded,
 )
-from coterie.transport.control.messages import UserLoopEnded, WireMessage
+from coterie.transport.control.messages import StopSignal, UserLoopEnded, WireMessage
 
 
 class WorkerRequests:
@@ -23,6 +24,7 @@ class WorkerRequests:
 
     def __init__(self) -> None:
         self.handoff = ThreadHandoff()
+        self.interruption: Interruption | None = None  # while the script runs
         self.num_epochs = 0  # that the loop has begun
         self._request: LoopRequest | None = None
         self._is_epoch_undone = False  # whether the worker has begun an epoch ahead of the script
@@ -35,9 +37,14 @@ class WorkerRequests:
         """End all earlier epochs, and return whether the script begins this one."""
         return bool(self.handoff.ask(EpochRequest(data_epoch)))
 
-    def end(self) -> None:
-        """End the loop, and wait until the script has finished."""
-        self.handoff.ask(EndRequest())
+    def end(self, signal: StopSignal | None = None) -> None:
+        """End or interrupt the loop, and wait until the script has finished."""
+        self.handoff.ask(EndRequest(signal=signal))
+
+    @property
+    def stop_signal(self) -> StopSignal | None:
+        """The signal that has stopped the run, if it has not ended for another reason."""
+        return self._request.signal if isinstance(self._request, EndRequest) else None
 
     @property
     def is_over(self) -> bool:
@@ -95,8 +102,14 @@ class WorkerRequests:
         if isinstance(self._request, EndRequest) and self._request.error is not None:
             raise self._request.error
 
+    def interrupt_if_stopped(self) -> None:
+        """Interrupt the script of a stopped run. A resumed script continues from this place."""
+        if self.interruption and (signal := self.stop_signal):
+            self.interruption.deliver(signal)
+
     def _end_script_if_stopped(self) -> None:
-        """End the script here, so that it neither evaluates nor saves outdated weights."""
+        """End the script here, so that it neither evaluates nor saves unfinished weights."""
+        self.interrupt_if_stopped()
         if isinstance(self._request, EndRequest) and self._request.is_abrupt:
             if self._request.error is not None:
                 raise self._request.error

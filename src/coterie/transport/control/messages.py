@@ -97,6 +97,7 @@ class SendState(WireMessage):
     includes_model: bool
     offers_weights: bool = False  # whether to provide pieces of the model that another agent sends
     lists_pieces: bool = False  # whether a staged file's pieces may save other agents an upload
+    is_interrupted: bool = False  # whether a script may end where it now waits
     # Set after training has ended. This and the next two fields are as in `Block`.
     next_epoch: int | None = None
     epoch_loss: float | None = None
@@ -708,6 +709,9 @@ class PrepareMove(WireMessage):
     sent: MovePrepared | None = None  # describes what the successor must have
 
 
+StopSignal = Literal["SIGINT", "SIGTERM"]
+
+
 class Stop(WireMessage):
     """Tells an agent to leave the run. `at_once` aborts a synchronisation."""
 
@@ -715,6 +719,7 @@ class Stop(WireMessage):
     reason: str
     at_once: bool = False
     should_rejoin: bool = False  # If true, it rejoins as a new agent, since the run resumes.
+    signal: StopSignal | None = None  # that interrupts a script, unless the run has reached a limit
 
 
 # -- user scripts and user errors ------------------------------------------------------------------

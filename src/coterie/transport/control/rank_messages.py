@@ -123,5 +123,5 @@ class RankOrder(WireMessage):
     earlier_since_s: float = 0.0  # see SnapshotSettings
     outdated_files: tuple[str, ...] = ()
     num_save_requests: Count = 0
-    should_terminate: bool = False  # whether the script's own handlers receive SIGTERM
+    should_terminate: bool = False  # whether the script receives SIGTERM
     should_stop: bool = False

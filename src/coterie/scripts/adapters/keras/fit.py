@@ -153,7 +153,7 @@ class KerasFit:
         model = self._model
         if self.is_catching_up:
             model.stop_training = self._agreed.get(self._key("stop")) == shared.number
-        elif self._me.should_stop:
+        elif self._me.has_run_ended:
             self._is_interrupted |= batch + 1 != self._first.params["steps"]
             model.stop_training = True
         elif any(map(_has_own_batch_hook, self._callbacks)):  # It may depend on the clock.

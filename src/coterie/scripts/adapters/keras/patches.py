@@ -88,7 +88,7 @@ def _fit(script: AdaptedScript, run: Original, model: Any, /, *args: Any, **opti
             return run(*call.args, **call.kwargs)
     if fit.steps is not None:
         offer_plain_run(script.me, unshared_model=model)
-    if fit.steps is not None and script.me.should_stop:
+    if fit.steps is not None and script.me.has_run_ended:
         stop = keras.callbacks.LambdaCallback(
             on_train_batch_end=lambda batch, logs: setattr(model, "stop_training", True)
         )

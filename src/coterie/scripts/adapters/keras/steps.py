@@ -144,14 +144,16 @@ class KerasSteps(Optimizer):
     def _wait(self, hand_over: Callable[[], bool]) -> bool:
         group = self._computing_group() if self.has_prefetcher else None
         # The worker would give each agent its own random numbers.
-        with keeping_random() as self.progress.script_random:
+        with ExitStack() as stack:
+            # An interrupted script may still save the model.
+            stack.callback(lambda: self.progress.settle(self.shared.is_catching_up))
+            self.progress.script_random = stack.enter_context(keeping_random())
             result = hand_over()
             # From one step to the next, the worker leaves the generator as it has found it.
             is_comparable = group is not None and group == self._computing_group()
             before = self.progress.script_random["torch"][0]
             if is_comparable and not before.equal(torch.get_rng_state()):
                 self._me.warn(PREFETCH_WARNING)
-        self.progress.settle(self.shared.is_catching_up)
         return result
 
     def _computing_group(self) -> int | None:

@@ -23,6 +23,7 @@ from coterie.errors import CheckpointError
 from coterie.machine.dependencies.torch_internals import has_used_join
 from coterie.machine.files.open_files import flush_open_files
 from coterie.runs.limits import INTERRUPTED, PROGRESS_INTERVAL_S, Limits
+from coterie.scripts.interruption import Interruption
 from coterie.scripts.ranks.contract import RankLink, RankProgress, SnapshotSettings
 from coterie.scripts.ranks.restore.attendant import MEETING_S, Attendant
 from coterie.scripts.ranks.restore.capture import Capture, is_dense
@@ -55,6 +56,7 @@ from coterie.transport.control.rank_messages import SUSPENDED
 
 MAX_STEPS_LATE = 10  # A loop that takes no batch for this long is stopped without a meeting.
 HANDLER = "handler"  # the outcome of a meeting at which all ranks save, and then receive SIGTERM
+TERMINATED = "terminated"  # why the ranks stop if the script has no handler for that signal
 
 NOT_SAVED = "Coterie does not save this script's state, because {cause}."
 NO_WRAPPER = "it does not wrap its model in DistributedDataParallel itself"
@@ -101,6 +103,8 @@ def following_training(link: RankLink, settings: SnapshotSettings) -> Iterator[N
         with follower.training.observed(follower):
             yield
     except BaseException as raised:
+        if follower.interruption.was_delivered and not isinstance(raised, Exception):
+            raise SystemExit(0) from None  # The rank has not failed.
         error = None if isinstance(raised, SystemExit) and not raised.code else raised
         raise
     finally:
@@ -113,6 +117,7 @@ class _Follower:
     def __init__(self, link: RankLink, settings: SnapshotSettings) -> None:
         self.training = Training()
         self.writer = SnapshotWriter(link, settings.folder)
+        self.interruption = Interruption(self._terminate)
         self._link = link
         self._settings = settings
         self._limits = Limits(settings.until)
@@ -283,7 +288,7 @@ class _Follower:
             if (agreed := self._meet(saver, source, reason)) == HANDLER:
                 self._attendant.call_handler()
             elif agreed:
-                self._stop(agreed)
+                self._stop(agreed, is_agreed=True)
             if saver.schedule.num_missed >= MAX_MISSED:
                 self._give_up(UNEVEN)
         if reason and self._is_first:
@@ -309,7 +314,10 @@ class _Follower:
         if self._settings.is_queued and self._link.is_termination_requested and self._is_first:
             return SUSPENDED
         is_ending = self._quiet is None and self._attendant.is_script_ending
-        return INTERRUPTED if self._link.is_stop_requested and not is_ending else ""
+        if is_ending or not self._link.is_stop_requested:
+            return ""
+        is_fatal = self._link.is_termination_requested and not script_sigterm.has_handler
+        return TERMINATED if is_fatal else INTERRUPTED
 
     @property
     def _is_behind(self) -> bool:
@@ -325,7 +333,7 @@ class _Follower:
         if reason := self._requested_stop:
             self._stop(reason)
 
-    def _stop(self, reason: str) -> NoReturn:
+    def _stop(self, reason: str, is_agreed: bool = False) -> NoReturn:
         self._is_stopped = True
         if self._quiet is None:
             self._report()
@@ -333,11 +341,19 @@ class _Follower:
             if self.training.position.num_steps != saved_step and not self._is_behind:
                 self._save_end()
         if self._is_first:
-            self._link.report_stop(reason)
-        if reason == SUSPENDED:
-            self.close()
-            exit_without_unwinding(0)
+            self._link.report_stop(INTERRUPTED if reason == TERMINATED else reason)
+        is_training = self._quiet is None
+        if reason == SUSPENDED or (reason == TERMINATED and is_training):
+            self._terminate()
+        # In an `except` block that only one rank enters, collectives would meet the wrong ones.
+        is_together = is_agreed or self._world_size == 1
+        if reason == INTERRUPTED and is_training and is_together and not script_sigterm.has_handler:
+            self.interruption.deliver("SIGINT")
         raise SystemExit(0)
+
+    def _terminate(self) -> NoReturn:
+        self.close()
+        exit_without_unwinding(0)
 
     def _save_end(self) -> None:
         training = self.training

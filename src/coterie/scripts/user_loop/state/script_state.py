@@ -332,7 +332,10 @@ class LoopState(ScriptState):
         has_counters = bool(state["counters"])  # after one step, any integer may be a counter
         sets_rate = self._sets_rate_in_epochs or (self._num_edits and not self._has_schedulers)
         has_state = has_counters or sets_rate or state["registered"] or state["results"]
-        if (step := state["step"]) and (has_state or any(step["agreed"]) or self.files):
+        # The code after that step has not run yet, and may end an epoch.
+        is_cut_off = state.get("is_interrupted") and state["position"] == IN_STEP
+        is_led = has_state or is_cut_off or self.files
+        if (step := state["step"]) and (is_led or any(step["agreed"])):
             self._pending = state
             self._has_reached_step = False
         else:
