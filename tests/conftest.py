@@ -30,6 +30,7 @@ os.environ["ORT_DISABLE_TELEMETRY"] = "1"
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 # Most tests compare exact values. Those in test_cpu_kernels.py let kernels round activations.
 os.environ.setdefault("COTERIE_KERNEL", "portable")
+os.environ["COTERIE_PRECISION"] = "float32"  # Some CPUs would train in bfloat16.
 os.environ["COTERIE_KEEP_AWAKE"] = "off"  # It would contact the services of the desktop.
 os.environ["COTERIE_MEASUREMENTS"] = "off"  # Tests neither read nor write the user's cache.
 os.environ["HF_ASSETS_CACHE"] = tempfile.mkdtemp(prefix="coterie-cache-")

@@ -19,6 +19,7 @@ def pytest_configure(config):
         config.stash[SKIP_REASON] = reason
     else:
         os.environ["HF_HUB_OFFLINE"] = "1"
+        del os.environ["COTERIE_PRECISION"]  # Each emulated card chooses its own.
         emulated_cuda.install()
 
 

@@ -23,7 +23,6 @@ root, threads, _small = training.root, training.threads, generation._small
 def on_mps():
     with stand_in_gpu("mps") as patch:
         extend_to_new_threads(patch)
-        patch.setenv("COTERIE_PRECISION", "float32")
         device = property(lambda _: "mps", lambda *_: None)
         patch.setattr(StageContext, "device", device)
         patch.setattr("coterie.machine.compute.device_speed.GPU_TOKENS", 8)

@@ -301,7 +301,6 @@ def test_the_processor_may_have_the_only_template_for_images(tmp_path):
 
 @pytest.mark.slow
 def test_a_run_learns_from_images_and_every_command_uses_them(models, monkeypatch):
-    monkeypatch.setenv("COTERIE_PRECISION", "float32")  # Some CPUs would train in bfloat16.
     colours = {"red": (255, 0, 0), "blue": (0, 0, 255)}
     images = {name: Image.new("RGB", (16, 16), value) for name, value in colours.items()}
     records = [{"image": image, "prompt": "?", "response": name} for name, image in images.items()]

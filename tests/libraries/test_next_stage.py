@@ -129,8 +129,7 @@ def test_a_changed_or_missing_adapter_is_refused():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--full"]])
-def test_a_lower_precision_reports_the_loss_before_and_after(options, monkeypatch):
-    monkeypatch.setenv("COTERIE_PRECISION", "float32")  # Some CPUs would train in bfloat16.
+def test_a_lower_precision_reports_the_loss_before_and_after(options):
     stage("base", "first", "--lr=0.02", *options)
     loss = Source.find("first").weights().metrics["test_loss"]
     screen = finetune("--bits=4", "--dry-run", arguments="first chats.jsonl")[1]

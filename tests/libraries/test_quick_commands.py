@@ -19,7 +19,6 @@ from coterie.llm.generation.plain_engine import PlainEngine, is_faster_without_p
 from coterie.llm.generation.request import Request, Sampling
 from coterie.llm.models import remembered
 from coterie.llm.models.size import trained_layout
-from coterie.machine.compute.precision import PRECISION_VARIABLE
 from coterie.machine.files.records import FOLDER_VARIABLE
 from coterie.runs.checkpoints.best_weights import read_score
 from coterie.shards import check, traits
@@ -121,7 +120,6 @@ def is_equal(first, second):
     ["--set task.lora.dropout=0.5", "--full", "--set best.metric=test_loss --set best.mode=max"],
 )
 def test_the_model_that_trains_is_compared_as_a_loaded_one_is(options, monkeypatch):
-    monkeypatch.setenv(PRECISION_VARIABLE, "float32")
     options = [*options.split(), "--epochs=3", "--validation=0.3"]
     own, _ = finetune(*options, "--agents=1")
     best = read_score(Path(own["folder"], "best.safetensors"))
@@ -137,8 +135,7 @@ def test_the_model_that_trains_is_compared_as_a_loaded_one_is(options, monkeypat
 
 
 @pytest.mark.slow
-def test_a_resumed_run_is_compared_with_the_start_of_the_first(monkeypatch):
-    monkeypatch.setenv(PRECISION_VARIABLE, "float32")
+def test_a_resumed_run_is_compared_with_the_start_of_the_first():
     first, second = (finetune(*each)[0] for each in (["--steps=2"], ["--steps=4", "--resume"]))
     before, after = second["comparison"]["models"].values()
     assert before == first["comparison"]["models"]["before"]

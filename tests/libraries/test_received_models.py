@@ -194,8 +194,6 @@ def test_a_long_fine_tuning_passes_its_base_model_on_and_uses_timed_rounds(tmp_p
         write(desk.folder, *records[40:])
         for host in (desk, *others):
             host.env["OMP_NUM_THREADS"] = "1"
-            # Some CPUs would score the run in bfloat16, while `evaluate` uses float32.
-            host.env["COTERIE_PRECISION"] = "float32"
         # The hosts share their cores, so the planner might otherwise leave some of them out.
         agents = ("--invite", "--set=agents.remote=2", "--set=agents.use_all=true")
         options = ("--validation=test.jsonl", "--epochs=3", "--batch=8", "--lr=1e-4")

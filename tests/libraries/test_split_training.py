@@ -186,7 +186,6 @@ def test_slow_links_compress_unless_the_loss_changes(
     root, threads, on_one_device, monkeypatch, tolerance, codec
 ):
     monkeypatch.setattr(compression, "MAX_LOSS_CHANGE", tolerance)
-    monkeypatch.setenv(precision.PRECISION_VARIABLE, "float32")
     threads.machine = replace(SLOW, link_bytes_per_s=100.0)
     result = train(root, {"stages": 2, "precision": "auto"})
     assert [event["codec"] for event in events_of(result, "compression")] == [codec, codec]

@@ -13,6 +13,7 @@ from coterie.scripts.user_loop.api import SingleAgent
 
 
 def measured(monkeypatch: pytest.MonkeyPatch, relative_time: float) -> None:
+    monkeypatch.delenv(precision.PRECISION_VARIABLE)
     monkeypatch.setattr(precision, "relative_time", lambda device, dtype: relative_time)
     monkeypatch.setattr(precision, "MIN_WARNED_VALUES", 4)
 

@@ -32,7 +32,7 @@ from tests.support.desk import COTERIE
 
 SOURCES = Path(__file__).parents[2] / "src"
 UNSHARE = ("unshare", "--net", "--mount", "--uts")
-KEPT_VARIABLES = ("PATH", "LANG", "OMP_NUM_THREADS", "PYTHONPYCACHEPREFIX")
+KEPT_VARIABLES = ("PATH", "LANG", "OMP_NUM_THREADS", "PYTHONPYCACHEPREFIX", "COTERIE_PRECISION")
 TIMEOUT_S = 600.0
 CODE = r"coterie join ([0-9]+-[a-z]+-[a-z]+)"
 

@@ -54,7 +54,6 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     )
     (tmp_path / "chats.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in records))
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("COTERIE_PRECISION", "float32")
     return tmp_path
 
 
