@@ -31,6 +31,7 @@ def decision(time_s: float, shares: dict[str, int], strategy: str = "s", **field
     device = {"overhead_s": 0.0, "per_sample_s": 0.01, "max_batch": 64, "failures_per_s": 0.0}
     devices = [{**device, "name": name} for name in ("a", "b", "c")]
     world = {"devices": devices, "links": [], "batch": 42, "num_train": 420, "meeting_s": 0.0}
+    world |= {"chain": [], "learned": [], "time_factors": [], "cut_off": []}
     chosen = {"strategy": strategy, "shares": shares, "round_s": 1.0, **fields}
     return event("decision", time_s, chosen=chosen, world=world)
 

@@ -163,9 +163,9 @@ def test_simulated_guests_do_not_train_on_what_others_hold_out():
 
 
 @pytest.mark.parametrize("split", [None, "distinct"])
-def test_a_real_guest_follows_the_terms_and_earlier_terms_are_unchanged(split):
+def test_a_real_guest_follows_the_split_of_the_terms(split):
     terms = OwnerAgent(job(split), small_task()).terms()
-    assert ("split" in Terms.of(job(split)).job["federation"]) == bool(split)
+    assert Terms.of(job(split)).job["federation"]["split"] == split
     own = OwnData(GuestDataFile(train=f"{__name__}:copies"), terms, terms.job_at("."))
     train, test = map(rows, own.load())
     assert bool(train.keys() & test.keys()) == (split is None)
