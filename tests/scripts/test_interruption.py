@@ -150,6 +150,16 @@ def test_the_script_decides_what_follows_a_stop(tmp_path, text, stop, expected):
     assert words(tmp_path, text + ENDING, stop) == expected
 
 
+@pytest.mark.parametrize("follows_advice", [False, True])
+def test_a_limit_ends_a_script_that_calls_next(tmp_path, follows_advice):
+    loop = "batches = iter(loader)\nfor step in range(2):\n    train(next(batches))\n"
+    loop += "    if me.should_stop: break\n" * follows_advice
+    orders = Orders(MEMBERSHIP, *train(0, 1), STOP)
+    assert run(tmp_path, HEAD + PREPARE + loop + ENDING, orders) == "the script ended"
+    assert len(reports(orders)) == follows_advice
+    assert ("this script ends here" in str(orders.sent)) != follows_advice
+
+
 def test_epochs_after_a_limit_see_the_final_weights(tmp_path):
     orders = Orders(MEMBERSHIP, *train(0, 1), STOP)
     run(tmp_path, HEAD + PREPARE + RANGE + ENDING, orders)

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 
+from coterie.errors import JobError
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.user_loop.batches.prefetch import (
     BatchFetcher,
@@ -27,10 +28,16 @@ from coterie.scripts.user_loop.batches.prefetch import (
     tied_to_agent,
     unpack_samples,
 )
+from coterie.scripts.user_loop.batches.sampler_draws import MAX_HEAD_SAMPLES, take_batches
 from coterie.scripts.user_loop.batches.worker_streams import uncollated
 from coterie.tasks.datasets.passes import seeded_rng
 
 STREAM_EPOCH_STEPS = 1000  # that the run counts as an epoch if the dataset has no length
+LONG_EPOCH_ERROR = (
+    "The sampler of the training DataLoader yields more than {num:,} indices in an epoch, which "
+    "Coterie cannot share in a framework's loop. Shorten its epochs, as with `num_samples`, or run "
+    "the script on one machine with --script-mode real-ranks --ranks 1."
+)
 Items = Sequence[Any]
 
 
@@ -88,7 +95,7 @@ class ScriptBatches:
             else:
                 _draw_seeds([loader.generator])
             if not self._is_stream:
-                self._order = [list(map(int, batch)) for batch in loader.batch_sampler or ()]
+                self._order = _list_epoch(loader)
         self.num_other_draws = 0
         self._ahead = deque(self._order[num_skipped:])
         if self._is_stream and self._workers is None:
@@ -200,6 +207,17 @@ class ScriptBatches:
 
     def _batch_after(self, items: Items) -> Items:
         return next((after for each, after in pairwise(self.expected) if each == items), ())
+
+
+def _list_epoch(loader: DataLoader[Any]) -> list[list[int]]:
+    """Return the batches of an epoch, unless the sampler is too long for the memory."""
+    num_samples = len(loader.dataset) if isinstance(loader.dataset, Sized) else 0
+    max_samples = max(MAX_HEAD_SAMPLES, 2 * num_samples)
+    numbered = (map(int, batch) for batch in loader.batch_sampler or ())
+    batches, is_complete = take_batches(numbered, max_samples)
+    if not is_complete:
+        raise JobError(LONG_EPOCH_ERROR.format(num=max_samples))
+    return batches
 
 
 def _draw_seeds(generators: Sequence[torch.Generator | None]) -> None:

@@ -54,7 +54,9 @@ class DryRunTask:
         return Batch(fetch_batch(self._prepared.loader, indices, self.train), len(indices))
 
     def sample(self, model: nn.Module, rng: torch.Generator, size: int) -> Batch:
-        drawn_B: list[int] = torch.randint(self.num_train, (size,), generator=rng).tolist()
+        # A stream is read up to the last of these samples, and may be endless.
+        num = min(size, self.num_train) if self._prepared.is_stream else self.num_train
+        drawn_B: list[int] = torch.randint(num, (size,), generator=rng).tolist()
         return self.fetch(drawn_B)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:

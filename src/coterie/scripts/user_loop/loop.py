@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from coterie.errors import NonFiniteError, TrainingError
+from coterie.errors import JobError, NonFiniteError, TrainingError
 from coterie.scripts.user_loop.batches.batch_order import BatchOrder
 from coterie.scripts.user_loop.batches.read_ahead import (
     LATE_STEP_WARNING,
@@ -77,6 +77,21 @@ NO_STEP_ERROR = (
     "skips batches that are smaller than batch_size, remove that check, because each agent "
     "receives only its part of a batch."
 )
+NO_BATCH_ERROR = (
+    "The script calls optimizer.step() without a new batch from the prepared loader. Call it once "
+    "for each batch. Replace `itertools.cycle(loader)`, which repeats stored batches, with a "
+    "generator that runs `while True: yield from loader`."
+)
+LATE_TURN_ERROR = (
+    "The script calls optimizer.step() without a new batch, although all its optimizers have "
+    "stepped on the last one. Take a new batch for each further step, and do not use "
+    "`itertools.cycle(loader)`, which repeats stored batches."
+)
+LEFT_EPOCH_ERROR = (
+    "The script has left its loader within an epoch, and trains on it again. Coterie cannot skip "
+    "the rest of an epoch, so the batches would differ from those of plain Python. Keep one "
+    "iterator over the loader, or give the loader a `Subset` with the samples of one epoch."
+)
 
 
 class EarlySteps(Protocol):
@@ -116,6 +131,8 @@ class ScriptLoop(StepSupply):
         self._row_holders: tuple[int, set[str]] = -1, set()  # the latest step's epoch and agents
         self._num_dropped = 0  # batches in a row whose gradient the loop discarded
         self._num_late_epochs = 0  # begun after the run has ended
+        self._last_step: tuple[int, int | None] = -1, None  # its epoch and number
+        self._has_left_epoch = False
         self._init_reading()
         self.summed_losses = SummedLosses()
         self.loss_check: LossCheck | None = None
@@ -206,6 +223,7 @@ class ScriptLoop(StepSupply):
     def enter_epoch(self, start_worker: StartWorker) -> None:
         """Begin an epoch, or continue one in which the script has only peeked at a batch."""
         self.end_peek()
+        self._has_left_epoch = self._has_steps_left()
         if self.order is not None:
             self.order.begin_epoch(self.num_epochs)
         self.num_epochs += 1
@@ -225,6 +243,17 @@ class ScriptLoop(StepSupply):
         self._is_epoch_undone = False
         self._parameters = [p for _, p in named_parameters(self.model, self.optimizer)]
         self.start_worker(start_worker)
+
+    def _has_steps_left(self) -> bool:
+        """Return whether the worker waits for a later step of the epoch that was trained last."""
+        request = self._request
+        epoch, number = self._last_step
+        if not isinstance(request, StepRequest) or self.reads_ahead or self._prefetch:
+            return False
+        following = self._step_number(request)
+        if number is None or following is None:
+            return False
+        return request.data_epoch == epoch and following > number
 
     @property
     def has_run_backward(self) -> bool:
@@ -490,10 +519,7 @@ class ScriptLoop(StepSupply):
         if self.is_over or self._is_discarding:
             return None
         if self.open_step is None:
-            raise TrainingError(
-                "The script calls optimizer.step() without a new batch from the prepared loader. "
-                "Call it once for each batch, inside the loop over the loader."
-            )
+            raise TrainingError(NO_BATCH_ERROR if self.turns is None else LATE_TURN_ERROR)
         self.num_epochs = self.num_epochs + self._is_epoch_undone
         self._is_epoch_undone = False
         return self.open_step
@@ -515,7 +541,9 @@ class ScriptLoop(StepSupply):
         if self.reads_ahead and self.round_plan is None and self._request.positions:
             raise TrainingError(STRATEGY_ERROR)
         if self.order is not None and self._request.positions:
+            self._check_left_epoch(self.order)
             self.order.confirm(step.data_epoch)
+            self._last_step = step.data_epoch, self._step_number(self._request)
         self._report_division(step)
         self._check_rows(step)
         self.weight = step.finish(len(self._request.positions))
@@ -526,6 +554,13 @@ class ScriptLoop(StepSupply):
         self.has_stepped = True
         self._end_step(loss)
         self._end_script_if_stopped()
+
+    def _check_left_epoch(self, order: BatchOrder) -> None:
+        """Raise JobError if it matters that an iteration continues the epoch of an earlier one."""
+        is_exact = self.loss_check is not None and self.loss_check.settings.is_exact
+        # The rest of a shuffled epoch is as random as the start of another one.
+        if self._has_left_epoch and (order.is_sequential or (is_exact and order.has_sampler)):
+            raise JobError(LEFT_EPOCH_ERROR)
 
     def _check_rows(self, step: OpenStep) -> None:
         """Warn if a loop with stable shares has other agents than in its previous step."""

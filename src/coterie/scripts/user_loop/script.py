@@ -20,6 +20,7 @@ from coterie.machine.compute.torch_device import is_machine_error
 from coterie.machine.console.output_relay import write_all
 from coterie.machine.host.lent_agents import OWN_MACHINE_VARIABLE
 from coterie.scripts.adapters.install import adapters_installed
+from coterie.scripts.user_loop.batches.drawn_batches import ENDS_HERE_LINE
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.scripts.user_loop.main_module import as_main, run_main
 from coterie.scripts.user_loop.output.script_output import ENDED_LINE, RETURNED_LINE, ScriptPrints
@@ -175,6 +176,10 @@ def _execute_script(context: ScriptContext, agent: GroupAgent) -> None:
             adapters_installed(agent, path, context),
         ):
             run_main(path)
+    except StopIteration:  # from `next` on a loader that would have had more batches
+        if not agent.has_run_ended:
+            raise
+        print(ENDS_HERE_LINE)
     except SystemExit as end:
         if not end.code and {"-h", "--help"}.isdisjoint(script.args):
             _warn_if_repeated(context, agent)

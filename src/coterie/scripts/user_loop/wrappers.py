@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Sequent
 
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_internals import uncompiled
-from coterie.scripts.user_loop.batches.worker_streams import WorkerStream
+from coterie.scripts.user_loop.batches.worker_streams import MAX_COUNTING_S, WorkerStream
 from coterie.scripts.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.scripts.user_loop.losses.summed_loss import Reduction
 from coterie.scripts.user_loop.proxies import LoaderProxy
@@ -81,7 +81,10 @@ class PreparedObjects:
         """The loader's samples as a map-style dataset. A stream is counted first."""
         if isinstance(self.loader.dataset, IterableDataset) and self.loader.num_workers:
             return WorkerStream(self.loader)
-        return as_map_style("the loader's dataset", self.loader.dataset)
+        samples = as_map_style("the loader's dataset", self.loader.dataset)
+        if isinstance(samples, Streamed):
+            samples.max_counting_s = MAX_COUNTING_S
+        return samples
 
     @property
     def is_stream(self) -> bool:

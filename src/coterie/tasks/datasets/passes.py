@@ -6,7 +6,9 @@ index e·n + i. Every reader can therefore tell the epoch from the index.
 
 from __future__ import annotations
 
+import math
 import random
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -122,6 +124,7 @@ class Streamed(_EpochAware):
     """
 
     workers_refusal = refusals.STREAM
+    max_counting_s = math.inf
 
     def __init__(self, stream: Iterable[Any], num_samples: int | None = None) -> None:
         if iter(stream) is stream:
@@ -181,10 +184,23 @@ class Streamed(_EpochAware):
         try:
             num_samples = len(self.stream)  # type: ignore[arg-type]
         except TypeError:
-            num_samples = sum(1 for _ in self.stream)
+            num_samples = sum(1 for _ in until_deadline(self.stream, self.max_counting_s))
         if num_samples < 1:
             raise JobError("The stream is empty. Check its path.")
         return num_samples
+
+
+def until_deadline(stream: Iterable[Any], timeout_s: float) -> Iterator[Any]:
+    """Yield the items of a stream that is being counted, or raise JobError if it seems endless."""
+    deadline_s = time.monotonic() + timeout_s
+    for item in stream:
+        if time.monotonic() > deadline_s:
+            raise JobError(
+                f"The iterable dataset has not ended within {timeout_s:g} s, so its samples cannot "
+                "be counted. Pass `coterie.Streamed(dataset, num_samples=N)` to the DataLoader. "
+                "If the dataset is endless, choose an N that training does not reach."
+            )
+        yield item
 
 
 def as_map_style(role: str, given: Any) -> MapStyle:

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from typing import Any
 
-import torch
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -22,7 +20,8 @@ from torch.utils.data import (
 
 from coterie.errors import JobError
 from coterie.leases import epoch_order
-from coterie.scripts.user_loop.batches.drawn_batches import DrawnSamples
+from coterie.scripts.user_loop.batches.drawn_batches import NUM_BATCHES, DrawnSamples
+from coterie.scripts.user_loop.batches.sampler_draws import SamplerDraws
 from coterie.scripts.user_loop.batches.worker_streams import WorkerStream
 from coterie.scripts.user_loop.steps.micro_batches import (
     NUM_FILLER,
@@ -31,82 +30,15 @@ from coterie.scripts.user_loop.steps.micro_batches import (
     split_step,
     whole_batches,
 )
-from coterie.tasks.datasets.passes import Streamed, Transformed, seeded_rng
+from coterie.tasks.datasets.passes import Streamed, Transformed
 from coterie.tasks.datasets.samples import MapStyle
 
 EMPTY_ERROR = "The prepared loader yields no batches. Lower batch_size, or pass drop_last=False."
 LENGTH_ERROR = (
     "The loader's sampler yields {now:,} {what} in epoch {epoch}, but Coterie expected {before:,}. "
-    "Make it yield the same number in every epoch."
+    "Make it yield the same number in every epoch, and return that number from `__len__`. An "
+    "endless sampler must not have that method."
 )
-
-
-class SamplerDraws:
-    """Iterates over a loader's batch sampler once per epoch, with the same result on each agent."""
-
-    def __init__(self, loader: DataLoader[Any], seed: int) -> None:
-        self._loader = loader
-        self._seed = seed
-        outer = loader.batch_sampler
-        self._samplers = (outer, getattr(outer, "sampler", None))
-        found = (getattr(owner, "generator", None) for owner in (loader, *self._samplers))
-        self._states = {g: g.get_state() for g in found if isinstance(g, torch.Generator)}
-        self._drawn: dict[int, list[list[Any]]] = {}
-        self._labels_when_drawn = self._labels()
-
-    @property
-    def latest_epoch(self) -> int:
-        """The last epoch that was drawn, or -1."""
-        return max(self._drawn, default=-1)
-
-    def batches(self, epoch: int) -> list[list[Any]]:
-        """Return the dataset indices of each batch of an epoch."""
-        if epoch not in self._drawn:
-            # Without `set_epoch`, a sampler's state depends on how often it was iterated.
-            can_jump = any(hasattr(sampler, "set_epoch") for sampler in self._samplers)
-            for missed in () if can_jump else range(self.latest_epoch + 1, epoch):
-                self._draw(missed)
-            kept = {n: drawn for n, drawn in self._drawn.items() if n == epoch - 1}
-            self._drawn = {**kept, epoch: self._draw(epoch)}
-        return self._drawn[epoch]
-
-    def forget_if_relabelled(self, epoch: int) -> None:
-        """Forget an epoch that was drawn before the script called `set_epoch` for it."""
-        if self._labels() != self._labels_when_drawn:
-            self._drawn.pop(epoch, None)
-
-    def _labels(self) -> list[object]:
-        return [getattr(s, "epoch", None) for s in self._samplers if hasattr(s, "set_epoch")]
-
-    def _draw(self, epoch: int) -> list[list[Any]]:
-        loader = self._loader
-        assert loader.batch_sampler is not None
-        with seeded_rng(self._seed, epoch), self._own_generator_states():
-            if not (epoch and loader.persistent_workers):  # a DataLoader first seeds its workers
-                torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
-            batches = [list(map(_plain_index, batch)) for batch in loader.batch_sampler]
-        self._labels_when_drawn = self._labels()
-        return batches
-
-    @contextmanager
-    def _own_generator_states(self) -> Iterator[None]:
-        """Hide other uses of the generators, such as by a loader that only one agent reads."""
-        outside = {generator: generator.get_state() for generator in self._states}
-        for generator, state in self._states.items():
-            if torch.Generator(generator.device).set_state(state).initial_seed() == (
-                generator.initial_seed()  # otherwise the script has seeded it again
-            ):
-                generator.set_state(state)
-        try:
-            yield
-        finally:
-            for generator, state in outside.items():
-                self._states[generator] = generator.get_state()
-                generator.set_state(state)
-
-
-def _plain_index(index: Any) -> Any:
-    return index.tolist() if hasattr(index, "tolist") else index
 
 
 class BatchOrder:
@@ -147,11 +79,13 @@ class BatchOrder:
             type(sampler) is SequentialSampler and len(sampler) == len(samples)
         )
         is_derived = self.is_sequential or _is_unseeded_shuffle(sampler, len(samples))
-        self._draws = None if is_derived else SamplerDraws(loader, seed)
+        self._draws = None if is_derived else SamplerDraws(loader, seed, len(samples))
         self.batch_size, self.num_positions = self._measure(batcher)
         if not self.num_positions:
             raise JobError(EMPTY_ERROR)
         self.num_batches = -(-self.num_positions // self.batch_size)
+        if self._draws is not None:
+            self._draws.max_batches = self.num_batches
 
     def _measure(self, batcher: Any) -> tuple[int, int]:
         """Return the number of positions in a batch and in an epoch."""
@@ -161,8 +95,14 @@ class BatchOrder:
             num = len(batcher.sampler if self._draws else self._samples)
             size = batcher.batch_size
             return size, num - num % size if batcher.drop_last else num
-        sizes = [len(batch) for batch in self._draws.batches(0)]
+        first = self._draws.epoch(0)
+        sizes = [len(batch) for batch in first.head]
         size = max(sizes, default=1)
+        if first.rest is not None:
+            try:
+                return size, size * len(batcher)
+            except (TypeError, NotImplementedError):
+                return size, size * NUM_BATCHES
         if self.is_regular:
             return size, sum(sizes)
         return size, size * len(sizes)
@@ -177,7 +117,7 @@ class BatchOrder:
         start = number * self.batch_size
         indices: Sequence[int] = range(start, min(start + self.batch_size, self.num_positions))
         if self._draws is not None:
-            indices = self._drawn_batches(epoch)[number]
+            indices = self._drawn_batch(epoch, number)
         elif isinstance(self._samples, WorkerStream):
             indices = self._samples.batches[number]
         elif not self.is_sequential:
@@ -204,16 +144,23 @@ class BatchOrder:
     def confirm(self, epoch: int) -> None:
         """Report a checksum of an epoch's order once, so that agents can be compared."""
         if self._draws is not None and epoch > self._reported_epoch:
-            self._reported_epoch, batches = epoch, self._drawn_batches(epoch)
-            if self.is_regular:
-                _check_length("samples", sum(map(len, batches)), self.num_positions, epoch)
-            self._report(epoch, zlib.crc32(repr(batches).encode()))
+            self._reported_epoch = epoch
+            self._drawn_batch(epoch, 0)
+            drawn = self._draws.epoch(epoch)
+            if self.is_regular and drawn.rest is None and not drawn.chunks:
+                _check_length("samples", sum(map(len, drawn.head)), self.num_positions, epoch)
+            self._report(epoch, zlib.crc32(repr(drawn.head).encode()))
 
-    def _drawn_batches(self, epoch: int) -> list[list[Any]]:
+    def _drawn_batch(self, epoch: int, number: int) -> list[Any]:
         assert self._draws is not None
-        batches = self._draws.batches(epoch)
-        _check_length("batches", len(batches), self.num_batches, epoch)
-        return batches
+        batch = self._draws.batch(epoch, number)
+        drawn = self._draws.epoch(epoch)
+        if drawn.rest is None:
+            _check_length("batches", drawn.num_batches, self.num_batches, epoch)
+        elif drawn.num_batches > self.num_batches:
+            _check_length("or more batches", drawn.num_batches, self.num_batches, epoch)
+        assert batch is not None
+        return batch
 
     def step(
         self, epoch: int, positions: Sequence[int], min_samples: int = 1, number: int = 0

@@ -21,6 +21,10 @@ from coterie.machine.dependencies.torch_internals import tree_map
 from coterie.tasks.datasets.passes import seeded_rng
 
 NUM_BATCHES = 10**9
+ENDS_HERE_LINE = (
+    "coterie: the run has ended, so this script ends here. To run the code after its loop, leave "
+    "the loop when `me.should_stop` is true."
+)
 SHAPE_ERROR = (
     "The function passed to me.batches returned {found}. It must return only tensors whose first "
     "dimension is the batch size, {batch_size}."
@@ -92,7 +96,7 @@ class DrawnSamples(Dataset[Any]):
                 self._check_repeatable()
                 batches = iter(prepared_loader)
             if (batch := next(batches, None)) is None:
-                print("coterie: the run has ended, so this script ends here.")
+                print(ENDS_HERE_LINE)
                 raise SystemExit
             return batch
 

@@ -126,6 +126,7 @@ class SharedLoader(LoaderProxy):
         """Yield the batches of an epoch. If the script only reads, return those it has seen."""
         loop = self._loop
         seen = list[Sequence[int]]()
+        num_seen = 0
         self._check_sizes()
         was_in_epoch = loop.is_in_epoch
         num_calls = loop.num_step_calls
@@ -136,13 +137,15 @@ class SharedLoader(LoaderProxy):
         self._fetcher.begin_epoch()
         try:
             while (indices := loop.next_batch()) is not None:
-                seen.append(indices)
+                num_seen += 1
+                if num_seen <= loop.accumulate + 1:  # An epoch may be endless.
+                    seen.append(indices)
                 self._open = iteration
-                if len(seen) > num_skipped:
+                if num_seen > num_skipped:
                     yield self._training_batch(indices)
                 else:
                     loop.pass_over_batch()
-                is_early = may_only_read and len(seen) <= loop.accumulate + 1
+                is_early = may_only_read and num_seen <= loop.accumulate + 1
                 if is_early and (loop.is_only_reading or loop.num_ignored_steps > num_ignored):
                     return seen
             if not seen and not (loop.reads_ahead and not loop.is_over):
@@ -178,7 +181,7 @@ class SharedLoader(LoaderProxy):
             may_step_later = loop.reads_ahead or (loop.has_run_backward and loop.accumulate > 1)
         return may_step_later or loop.num_step_calls > num_calls
 
-    def _unseen_batches(self, seen: list[Sequence[int]]) -> Sequence[Sequence[int]]:
+    def _unseen_batches(self, seen: list[Sequence[int]]) -> Iterable[Sequence[int]]:
         """Return the other samples, in about as many batches as the loader has left."""
         if isinstance(self._samples, DrawnSamples):
             raise JobError(UNTRAINED_ERROR)
@@ -187,7 +190,7 @@ class SharedLoader(LoaderProxy):
         if order is not None and order.has_sampler:
             counts = Counter(index for indices in seen for index in indices)
             rests = (_without(batch, counts) for batch in order.latest_batches())
-            return [rest for rest in rests if rest]
+            return filter(None, rests)
         known = {index % num_train for indices in seen for index in indices}
         offset = seen[0][0] // num_train * num_train  # samples may be numbered through all epochs
         is_shuffled = isinstance(self._loader.sampler, RandomSampler)
@@ -232,16 +235,16 @@ class SharedLoader(LoaderProxy):
 
     def _plain_batches(self) -> Iterable[Any]:
         if (order := self._loop.order) is not None and (order.has_sampler or not order.is_regular):
-            return self._fetch_all(list(order.latest_batches()))
+            return self._fetch_all(order.latest_batches())
         if self._samples is self._loader.dataset and not isinstance(self._samples, Streamed):
             return self._loader
         num_train = self._loop.num_positions or len(self._samples)
         size = self._batch_size
         return self._fetch_all(
-            [range(at, min(at + size, num_train)) for at in range(0, num_train, size)]
+            range(at, min(at + size, num_train)) for at in range(0, num_train, size)
         )
 
-    def _fetch_all(self, batches: Sequence[Sequence[int]]) -> Iterator[Any]:
+    def _fetch_all(self, batches: Iterable[Sequence[int]]) -> Iterator[Any]:
         return (fetch_batch(self._loader, indices, self._samples) for indices in batches)
 
     def _training_batch(self, indices: Sequence[int]) -> Any:

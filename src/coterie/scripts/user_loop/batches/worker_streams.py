@@ -6,7 +6,8 @@ Every agent therefore starts the same workers with the same seeds.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Iterator, Sized
 from functools import cached_property
 from itertools import accumulate, chain, zip_longest
 from typing import Any
@@ -16,8 +17,9 @@ from torch.utils.data import DataLoader
 
 from coterie.errors import JobError
 from coterie.scripts.user_loop.batches.prefetch import pack_samples, tied_to_agent, unpack_samples
-from coterie.tasks.datasets.passes import Streamed
+from coterie.tasks.datasets.passes import Streamed, until_deadline
 
+MAX_COUNTING_S = 60.0  # after which a script's stream is taken to be endless
 RESIZED_ERROR = (
     "The DataLoader's workers formed batches of other sizes than in the first epoch. Give each "
     "worker the same number of samples in every epoch, or set num_workers=0."
@@ -56,7 +58,8 @@ class _WorkerSamples:
 
     @cached_property
     def sizes(self) -> list[int]:
-        return [len(batch) for batch in self._batches()]
+        timeout_s = math.inf if isinstance(self._loader.dataset, Sized) else MAX_COUNTING_S
+        return [len(batch) for batch in until_deadline(self._batches(), timeout_s)]
 
     def __len__(self) -> int:
         return sum(self.sizes)
