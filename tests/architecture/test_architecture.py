@@ -194,9 +194,7 @@ def test_only_transport_reaches_the_network(path: Path) -> None:
     # The tracker of memory lies there too, and sends nothing.
     network = r"torch\.distributed\b(?!\._tools\.mem_tracker)|zmq\b"
     # These modules watch or provide the `torch.distributed` of a user's script.
-    if re.search(
-        r"(ddp/patches|adapters/launcher)\.py$|scripts/ranks/|torch_internals", where(path)
-    ):
+    if re.search(r"adapters/launcher\.py$|scripts/ranks/|torch_internals", where(path)):
         network = r"zmq\b"
     assert [name for name in reached if re.match(network, name)] == []
 

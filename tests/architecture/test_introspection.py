@@ -32,10 +32,6 @@ USERS = {
         "llm.training_data.chat_forms",
         "scripts.adapters.accelerate_loop",
         "scripts.adapters.script_sources",
-        "scripts.adapters.shared_ddp.accumulation",
-        "scripts.adapters.shared_ddp.call_sites",
-        "scripts.adapters.shared_ddp.divisors",
-        "scripts.adapters.shared_ddp.loop",
         "sync.parser",
     },
     "bytecode": {
@@ -49,10 +45,6 @@ USERS = {
     "frames": {
         "scripts.adapters.accelerate_loop",
         "scripts.adapters.launcher",
-        "scripts.adapters.shared_ddp.accumulation",
-        "scripts.adapters.shared_ddp.call_sites",
-        "scripts.adapters.shared_ddp.metrics",
-        "scripts.adapters.shared_ddp.patches",
         "scripts.adapters.unsupported",
         "scripts.ranks.restore.attendant",
         "scripts.ranks.restore.capture",

@@ -39,6 +39,7 @@ def test_an_interrupted_ddp_script_resumes_to_the_weights_of_torchrun(desk):
     assert (end.code, end.answer["steps"]) == (0, 20), end.err
     starts = [event for event in desk.events("train") if event["kind"] == "run"]
     assert starts[-1]["resumed_from"] == "step 7"
+    assert end.answer["ranks"] == 2
     torch.testing.assert_close(
         load_file(desk.folder / "final.safetensors"),
         load_file(desk.folder / "torchrun.safetensors"),

@@ -1,5 +1,7 @@
 """A DDP script runs as real ranks on two hosts, on a network that no packet can leave."""
 
+import re
+
 import pytest
 import torch
 
@@ -62,3 +64,19 @@ def test_the_weights_equal_those_of_torchrun_although_the_second_host_is_lost(tm
     assert placements == [{"agent-0": [0], "laptop": [1]}, {"agent-0": [0, 1]}]
     ours, theirs = (torch.load(owner.folder / name) for name in ("ours.pt", "theirs.pt"))
     torch.testing.assert_close(ours, theirs)
+
+
+def test_three_ranks_exchange_compressed_updates_between_two_hosts(tmp_path):
+    script = SCRIPT.replace("range(20)", "range(2)").replace(
+        "if dist.get_rank() == 0:\n    torch.save(model.state_dict(), sys.argv[1])",
+        "optimizer.step(); model.eval(); print('sum', sum(p.sum() for p in model.parameters()))",
+    )
+    with private_network(tmp_path, "owner", "laptop", mbit_per_s=100) as (owner, laptop):
+        (owner.folder / "ddp.py").write_text(script)
+        options = "--ranks", 3, "--set", "agents.use_all=true", "--strategy", "diloco-int8(4)"
+        run = owner.start("run", "--invite", "--agents", 1, *options, "ddp.py", "unused")
+        laptop.start("join", run.await_output(CODE)[1], "--accept-code")
+        assert run.wait() == 0, run.output
+    assert "encrypted between machines" in run.output
+    sums = re.findall(r"sum tensor\((-?\d+\.\d+)", run.output)
+    assert sums == sums[:1] * 3 != []

@@ -12,10 +12,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from coterie.agents.group.member import GroupMember
-from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
-from tests.support.ordered_scripts import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
 
 MODEL = """
 import torch
@@ -114,19 +112,6 @@ for (inputs,) in loader:
     scaler.step(optimizer)
     scaler.update()
 """,
-    "ddp": """
-import sys
-wrapped = model.cuda()
-if "--distributed" in sys.argv:  # Plain DistributedDataParallel would need more, for its buckets.
-    torch.distributed.init_process_group("nccl")
-    wrapped = nn.parallel.DistributedDataParallel(model)
-    loader = DataLoader(data, 4, sampler=torch.utils.data.DistributedSampler(data, shuffle=False))
-optimizer = torch.optim.SGD(trained)
-for (inputs,) in loader:
-    optimizer.zero_grad()
-    wrapped(inputs.cuda()).square().mean().backward()
-    optimizer.step()
-""",
 }
 
 
@@ -146,8 +131,6 @@ def test_one_agent_needs_at_most_5_percent_more(gpu, tmp_path, monkeypatch, kind
     Path("weights.pt").unlink()
     gpu.configure(mib=round(1.05 * plain.peak_bytes / 2**20))
     command = [Path(sys.executable).with_name("coterie"), "run", "train.py"]
-    if kind == "ddp":
-        command[2:] = ["--script-mode", "shared-batches", "train.py", "--distributed"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     torch.testing.assert_close(torch.load("weights.pt"), expected)
@@ -160,30 +143,6 @@ def test_a_checkpoint_converts_weights_in_16_bits_only_once(gpu):
     with gpu.count() as counts:
         member.snapshot()
     assert counts.peak_bytes < 1.5 * model.weight.numel() * torch.float32.itemsize
-
-
-DDP_START = """
-import torch
-from torch.utils.data import DataLoader, DistributedSampler
-
-torch.distributed.init_process_group("nccl")
-table = torch.nn.Embedding(4096, 512, dtype=torch.bfloat16).requires_grad_(False)  # 4 MiB
-model = torch.nn.Sequential(table, torch.nn.Linear(512, 1, dtype=torch.bfloat16)).cuda()
-model, data = torch.nn.parallel.DistributedDataParallel(model), torch.arange(8)
-optimizer = torch.optim.SGD(model.module[1].parameters())
-for tokens in DataLoader(data, 4, sampler=DistributedSampler(data)):
-    model(tokens.cuda()).mean().backward()
-    optimizer.step()
-"""
-
-
-def test_ddp_with_shared_batches_starts_without_a_copy_of_a_parameter(gpu, tmp_path, monkeypatch):
-    monkeypatch.setattr(GroupAgent, "agree_on", lambda self, key, value: value)
-    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), offer_epoch(1), STOP)
-    with gpu.count() as counts:
-        run(tmp_path, DDP_START, orders, launcher="torchrun", script_mode="shared-batches")
-    assert not orders.orders, orders.sent
-    assert 4 * 2**20 < counts.peak_bytes < 6 * 2**20
 
 
 class Distilled(nn.Module):

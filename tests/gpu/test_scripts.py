@@ -9,7 +9,7 @@ from tests.support import unchanged_runs
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.usefixtures("warm_children")]
 SCRIPTS = Path(__file__).with_name("scripts")
-SHARED, REAL = ("--script-mode", "shared-batches", "--ranks", 2), ("--script-mode", "real-ranks")
+REAL = ("--script-mode", "real-ranks")
 EXACT, FLOAT16, BFLOAT16 = 1e-5, 1e-3, 1e-2
 
 
@@ -29,8 +29,8 @@ class GpuRuns(unchanged_runs.UnchangedRuns):
     [
         pytest.param("own_loop.py", {}, ["--exact"], FLOAT16, id="own loop"),
         pytest.param("with_ddp.py", {}, REAL, EXACT, id="real ranks"),
-        pytest.param("with_ddp.py", {}, [*SHARED, "--exact"], EXACT, id="device_ids"),
-        pytest.param("with_ddp.py", {"on_cpu": True}, [*SHARED, "--exact"], EXACT, id="own choice"),
+        pytest.param("with_ddp.py", {}, ["--strategy", "all-reduce-fp16"], FLOAT16, id="fp16"),
+        pytest.param("with_ddp.py", {}, ["--strategy", "local-sgd(1)"], EXACT, id="local steps"),
         pytest.param("with_trainer.py", {}, ["--exact"], FLOAT16, id="Trainer"),
         pytest.param("with_accelerate.py", {}, ["--exact"], BFLOAT16, id="Accelerate"),
         pytest.param("with_lightning.py", {}, ["--exact"], FLOAT16, id="Lightning"),
@@ -42,5 +42,5 @@ def test_a_script_learns_what_the_cpu_learns(gpu, tmp_path, script, options, fla
     runs.run_plain(num_ranks=2 if script == "with_ddp.py" else 0)
     runs.run_shared(*flags, num_agents=2)
     plain, shared = (torch.load(folder / "result.pt") for folder in (runs.plain, runs.shared))
-    assert (plain["device"], shared["device"]) == ("cpu", "cpu" if options else "cuda")
+    assert (plain["device"], shared["device"]) == ("cpu", "cuda")
     torch.testing.assert_close(shared["weights"], plain["weights"], atol=tolerance, rtol=0)

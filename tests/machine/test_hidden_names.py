@@ -16,9 +16,7 @@ from torch import nn
 from coterie.engines.ray import cluster_probe
 from coterie.errors import JobError
 from coterie.machine.dependencies import torch_internals
-from coterie.scripts.adapters.shared_ddp.optimizers import ScriptOptimizers
 from coterie.scripts.ranks.backend.install import CREATION_PARAMETERS
-from coterie.scripts.user_loop.proxies import OptimizerProxy
 from tests.support.private_names import CORE, GROUP_METHODS, cases, check_hidden, without
 
 c10d = dist.distributed_c10d
@@ -70,14 +68,6 @@ def scaler(module, _):
 
     scaled_step(Proxy())
     assert seen == [1.0]
-
-
-def test_a_redirected_optimizer_is_not_stepped_with_scaled_gradients(monkeypatch):
-    monkeypatch.delattr(torch_internals.NeedsUnscaledGradients, "_step_supports_amp_scaling")
-    own, twin = (torch.optim.SGD([nn.Parameter(torch.ones(1))], fused=True) for _ in range(2))
-    ScriptOptimizers(lambda: None).redirect(own, twin, OptimizerProxy(twin))
-    with pytest.raises(JobError, match="`_step_supports_amp_scaling`, which torch"):
-        scaled_step(own)
 
 
 def compiled_module(module, _):

@@ -94,6 +94,7 @@ class Attempt:
     outdated: tuple = ()
     terminates: bool = False
     began_s: float = 0.0
+    strategy: str = "auto"
 
     def run(self, **options):
         self.cwd.mkdir(exist_ok=True)
@@ -122,6 +123,7 @@ class Attempt:
         """Return an attempt that continues this one in a copy of its files."""
         shutil.copytree(self.cwd, cwd)
         began_s = self.began_s or self.reports("snapshot")[0]["began_s"]
+        settings = {"strategy": self.strategy, **settings}
         return Attempt(cwd, self.script, self.newest, is_restart=True, began_s=began_s, **settings)
 
     @property
@@ -139,6 +141,7 @@ class Attempt:
         follow.MEETING_S = PATIENCE_S
         link = RecordingLink(self.folder, self.stops and not rank)
         origin = {"is_restoring": bool(self.restore), "earlier_since_s": self.began_s}
+        origin["strategy"] = self.strategy
         if self.restore and not rank:
             origin["restore_folder"] = self.folder / "restore"
         link.is_termination_requested = self.terminates

@@ -24,7 +24,7 @@ def weights_of(*models):
     return torch.cat([p.detach().flatten() for model in models for p in model.parameters()])
 
 
-def training(loop, make_loader=None, accumulate=1, is_framework=False, **options):
+def training(loop, make_loader=None, accumulate=1, **options):
     def train(me):
         model, optimizer = initialised(nn.Linear(3, 1))
         loader = make_loader() if make_loader else DataLoader(X, 8 // accumulate)
@@ -32,8 +32,6 @@ def training(loop, make_loader=None, accumulate=1, is_framework=False, **options
             model, optimizer, loader = me.prepare(
                 model, optimizer, loader, accumulate=accumulate, **options
             )
-        if me and is_framework:
-            loader.keep_plain_batches()
 
         def step():
             nn.utils.clip_grad_norm_(model.parameters(), 2.0)

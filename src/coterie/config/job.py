@@ -425,15 +425,10 @@ class Job(JobSection):
         return self.ranks or self.agents.num_requested or 1
 
     @property
-    def has_ranks(self) -> bool:
-        """Whether the job's script gets the variables and the process group of torchrun."""
+    def has_real_ranks(self) -> bool:
+        """Whether each rank of the job's script is a process of its own, as under torchrun."""
         launchers = "maybe-torchrun", "torchrun", "inference"
         return self.script is not None and self.script.launcher in launchers
-
-    @property
-    def has_real_ranks(self) -> bool:
-        """Whether each rank of the job's script is a process of its own."""
-        return self.has_ranks and self.script_mode != "shared-batches"
 
     @property
     def remedy_for_missing_agents(self) -> str:

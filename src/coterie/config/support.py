@@ -142,6 +142,12 @@ _SCRIPTS = (
             "Coterie starts the process of each rank.",
             "Call the training function directly, and read `RANK` and `WORLD_SIZE` in it.",
         ),
+        Restriction(
+            "torchrun",
+            "shared batches if the script is for torchrun",
+            "Its ranks and collectives need real processes.",
+            "Remove `--script-mode`, or use `me.prepare` in place of DDP.",
+        ),
         _setting("score_every", "The script decides when to evaluate.", is_ignored=True),
         Restriction(
             "loss_reduction",
@@ -173,9 +179,30 @@ _SCRIPTS = (
         lambda job: False,
         Restriction(
             "strategy",
-            "strategies other than `all-reduce`",
-            "The script exchanges its gradients itself.",
-            "Remove `--strategy`, or start a new run with `--script-mode shared-batches`.",
+            "strategies that do more than take equal local steps and compress",
+            "Ranks cannot use unequal steps, a server, groups, gossip, fragments, overlap, "
+            "`Prox`, `Only`, `Noise`, or `Clip` on gradients.",
+            "Choose a strategy such as `diloco(32)` or `all-reduce-int8`, or use `me.prepare` in "
+            "place of DDP.",
+        ),
+        Restriction(
+            "model",
+            "a strategy for anything but one plain DDP model",
+            "The strategy becomes the communication hook of one model, which all ranks hold.",
+            "Remove `--strategy`, or wrap one module in `DistributedDataParallel`.",
+        ),
+        Restriction(
+            "framework",
+            "local steps if a library creates the DDP model",
+            "The library may save on one rank between two synchronisations.",
+            "Choose a strategy such as `all-reduce-int8`, or use shared batches if the script "
+            "allows that.",
+        ),
+        Restriction(
+            "optimizer",
+            "local steps without an ordinary optimizer for the model's parameters",
+            "Each rank must update the whole model with a `torch.optim.Optimizer`.",
+            "Choose a strategy such as `all-reduce-int8`.",
         ),
     )
 )
@@ -192,25 +219,6 @@ _SHARED_BATCHES = _group(
         _REAL_RANKS,
     ),
     Restriction("fabric", "Lightning Fabric", "It forms its own process group.", _REAL_RANKS),
-    Restriction(
-        "collective",
-        "collectives other than barriers, broadcasts from rank 0 and reductions of metrics",
-        "Agents are not fixed ranks, so the result would cover only one agent.",
-        _REAL_RANKS,
-    ),
-    Restriction(
-        "world",
-        "a process group with its own rank or world size",
-        "Every agent is rank 0 of a world of `--ranks`.",
-        _REAL_RANKS,
-    ),
-    Restriction("hook", "DDP communication hooks", "Coterie exchanges the gradients.", _REAL_RANKS),
-    Restriction(
-        "batch-sampler",
-        "custom batch samplers that divide samples among ranks",
-        "Coterie cannot join their batches into global batches.",
-        _REAL_RANKS,
-    ),
     Restriction(
         "trainer",
         "a trainer that generates or compares whole batches",

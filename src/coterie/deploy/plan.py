@@ -21,7 +21,8 @@ from coterie.deploy.needs import (
     rounded,
 )
 from coterie.errors import JobError
-from coterie.sync.parser import parse, suits_real_ranks
+from coterie.sync.parser import parse
+from coterie.sync.real_ranks import unsupported_transform
 
 LIBRARY_BYTES = 512 * MIB  # of a process with torch and Transformers
 NUM_SPLIT_COPIES = 3  # A split run also stores two snapshots and the best weights.
@@ -136,7 +137,7 @@ def may_have_real_ranks(job: Job) -> bool:
     """Return whether a job may have real ranks. Only running its script can settle that."""
     if job.script is None or job.script_mode == "shared-batches":
         return False
-    return suits_real_ranks(job.strategy)
+    return not unsupported_transform(job.strategy)
 
 
 def _awaited(job: Job, num_agents: int, least: int) -> Choice:

@@ -51,11 +51,6 @@ def parse(text: str) -> Strategy:
     return value
 
 
-def suits_real_ranks(strategy: str) -> bool:
-    """Return whether a job's strategy leaves a script's ranks to exchange their own gradients."""
-    return strategy == "auto" or parse(strategy) == parse("all-reduce")
-
-
 def _parse_value(text: str) -> object:
     name, parenthesis, rest = text.strip().partition("(")
     recipe = RECIPES.get(name.strip())

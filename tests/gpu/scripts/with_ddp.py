@@ -14,7 +14,7 @@ if "MASTER_ADDR" in os.environ:
 else:  # the test's own ranks
     dist.init_process_group("gloo", f"file://{os.getcwd()}/store", rank=rank, world_size=size)
 local_rank = int(os.environ.get("LOCAL_RANK", 0))
-ids = [local_rank] if parts.HAS_GPU and not parts.OPTIONS.get("on_cpu") else None
+ids = [local_rank] if parts.HAS_GPU else None
 device = torch.device("cuda", local_rank) if ids else torch.device("cpu")
 model = DistributedDataParallel(parts.make_model().to(device), device_ids=ids)
 optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)

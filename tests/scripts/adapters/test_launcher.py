@@ -31,7 +31,6 @@ SHARD = "import torch.distributed.fsdp as f\ntry: f.fully_shard(model)\nexcept E
         ("unknown", SHARD, "torchrun", "fully_shard"),
         ("python", "os.environ['RANK']", "torchrun", "needs the variable RANK"),
         ("python", "os.getenv('RANK'); optimizer.step()", "torchrun", "trains alone"),
-        ("maybe-torchrun", "import coterie; coterie.join()", "python", "coterie.join()"),
     ],
 )
 def test_a_script_starts_again_as_it_expects(tmp_path, earlier, text, launcher, words):
@@ -42,6 +41,11 @@ def test_a_script_starts_again_as_it_expects(tmp_path, earlier, text, launcher, 
     assert (request.earlier, request.launcher) == (earlier, launcher)
     assert words in request.reason
     assert type(os.environ) is environ_type
+
+
+def test_a_strategy_leaves_a_script_for_torchrun_its_real_ranks(tmp_path):
+    with pytest.raises(Relaunched):
+        run(tmp_path, HEAD + "dist.init_process_group()", Orders(), strategy="local-sgd(4)")
 
 
 def test_code_that_never_runs_has_no_effect(tmp_path):

@@ -101,12 +101,6 @@ def test_a_newcomer_continues_the_order_of_a_stateful_sampler():
     assert_as_plain(training(one_by_one, LOADERS["generator"][1]), failure_and_newcomer())
 
 
-@pytest.mark.parametrize("size", [27, 29])
-def test_a_framework_accumulates_a_short_last_step_as_it_does_alone(size):
-    train = training(one_by_one, lambda: DataLoader(X[:size], 2), 4, is_framework=True)
-    assert_as_plain(train, changing_shares(size))
-
-
 def before_backward(losses, step, loader, num):
     batches = (x for _ in range(100) for x in loader)
     x, num_steps = next(batches), 0

@@ -14,7 +14,7 @@ from coterie.transport.control.rank_messages import RankExit
 
 NETWORK_REMEDY = (
     "Real ranks must all call the same collectives, and need direct connections between their "
-    "machines. If a firewall prevents those, use --script-mode shared-batches."
+    "machines. If a firewall prevents those, use `me.prepare` in place of `torch.distributed`."
 )
 MEMORY_REMEDY = "Lower --ranks or the script's batch size, or add a machine."
 REMOTE_REMEDY = (

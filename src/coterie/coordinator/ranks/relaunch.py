@@ -14,8 +14,7 @@ MAX_EARLY_LINES = 10_000  # A queued script may print for days without sharing a
 
 def relaunch_event(job: Job, request: Relaunch) -> events.ScriptMode:
     """Say why the script starts again, given the job with which it does."""
-    mode = "real ranks" if job.has_real_ranks else "shared batches"
-    how = "the variables of torchrun" if job.has_ranks and not job.has_real_ranks else mode
+    how = "real ranks" if job.has_real_ranks else "shared batches"
     how = "one real rank" if request.is_alone else how
     return events.ScriptMode(text=f"{request.reason} It starts again with {how}.", is_relaunch=True)
 

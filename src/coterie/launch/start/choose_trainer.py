@@ -39,15 +39,18 @@ from coterie.machine.compute.memory_limit import limit_environment
 from coterie.machine.console.terminal import outliving_terminal
 from coterie.machine.dependencies.torch_import import import_torch, reuse_freed_memory
 from coterie.machine.host.keep_awake import keep_awake
+from coterie.migrations.ddp_scripts import migrate_script_meta
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.manifest import read_meta
 from coterie.runs.folder.backup_job import portable_job
+from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_folder import (
     ResumePoint,
     RunRefused,
     find_resume_point,
     open_run_folder,
 )
+from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.log.event_text import EventCallback
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.runs.tracker_processes import TrackerProcesses
@@ -129,7 +132,9 @@ def check_launch(job: Job, resume: Path | None) -> tuple[Job, ResumePoint | None
 
 def _resumed_meta(resume: Path | None, checkpoint_folder: Path | None) -> Mapping[str, Any]:
     if checkpoint_folder is not None:
-        return read_meta(checkpoint_folder)[1]
+        log = checkpoint_folder.absolute().parent.parent / EVENTS_FILE
+        events = StoredEvents(log) if log.is_file() else ()
+        return migrate_script_meta(read_meta(checkpoint_folder)[1], events)
     if resume is None:
         return {}
     return {"job": load_job(resume / "job.yaml").model_dump(by_alias=True), "has_real_ranks": True}

@@ -8,7 +8,7 @@ from typing import Any
 from coterie.config.job import Job
 from coterie.config.support import unsupported
 from coterie.errors import JobError
-from coterie.sync.parser import suits_real_ranks
+from coterie.sync.real_ranks import check_num_ranks, has_local_steps, unsupported_transform
 
 
 def pin_script_mode(job: Job, meta: Mapping[str, Any]) -> Job:
@@ -20,6 +20,8 @@ def pin_script_mode(job: Job, meta: Mapping[str, Any]) -> Job:
     ranks = job.ranks or stored.get("ranks") or job.num_ranks
     if meta:
         mode = "real-ranks" if meta.get("has_real_ranks") else "shared-batches"
+        if mode == "real-ranks" and job.script_mode == "shared-batches":
+            raise JobError(unsupported("script/torchrun"))
         if job.script_mode not in ("auto", mode):
             raise JobError(
                 f"This run was trained with --script-mode {mode}, and cannot be resumed in another "
@@ -31,10 +33,23 @@ def pin_script_mode(job: Job, meta: Mapping[str, Any]) -> Job:
                 f"{ranks}. Remove --ranks, or start a new run. The number of agents may change. "
                 f"For `coterie deploy`, pass --set ranks={stored['ranks']}."
             )
-    if not suits_real_ranks(job.strategy):
         if mode == "real-ranks":
-            raise JobError(unsupported("real-ranks/strategy"))
+            _check_local_steps(stored.get("strategy", "auto"), job.strategy)
+    if transform := unsupported_transform(job.strategy):
+        if mode == "real-ranks":
+            raise JobError(unsupported("real-ranks/strategy", transform))
         mode = "shared-batches"
+    if mode == "real-ranks":
+        check_num_ranks(job.strategy, ranks)
     launcher = (stored.get("script") or {}).get("launcher", "unknown")
     job = job.with_launcher("torchrun" if mode == "real-ranks" else launcher)
     return job.model_copy(update={"ranks": ranks, "script_mode": mode})
+
+
+def _check_local_steps(stored: str, strategy: str) -> None:
+    if has_local_steps(stored) and not has_local_steps(strategy):
+        raise JobError(
+            "The ranks of this run have taken local steps, so their optimizer states differ, and "
+            f"equal gradients would not keep their weights equal. Pass --strategy '{stored}', or "
+            "start a new run."
+        )

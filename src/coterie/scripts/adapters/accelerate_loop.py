@@ -28,7 +28,7 @@ from coterie.scripts.adapters.model_loss import ModelLoss
 from coterie.scripts.adapters.patching import RealRanksNeeded, adapted_script
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.script_batches import Items, ScriptBatches
-from coterie.scripts.adapters.shared_ddp.call_sites import locate
+from coterie.scripts.adapters.script_sources import locate
 from coterie.scripts.adapters.step_gradient import Part
 from coterie.scripts.adapters.unsupported import script_frames, script_place
 from coterie.scripts.user_loop.group_agent import GroupAgent
@@ -319,7 +319,7 @@ class AccelerateLoop(AcceleratedTraining):
 
 def _current_statement() -> tuple[ast.AST, ast.stmt | None]:
     frame = next(script_frames(), None)
-    return locate((frame.f_code.co_filename, frame.f_lineno) if frame else ("", 0))
+    return locate(frame.f_code.co_filename, frame.f_lineno) if frame else locate("", 0)
 
 
 def _peek_warning() -> str:

@@ -15,7 +15,6 @@ from coterie.scripts.adapters.keras.imports import on_torch_backend
 from coterie.scripts.adapters.patching import AdaptedScript, current_script
 from coterie.scripts.adapters.reported_metrics import metrics_receiver, watch_metrics
 from coterie.scripts.adapters.script_sources import may_call_join
-from coterie.scripts.adapters.shared_ddp import patches as ddp
 from coterie.scripts.user_loop.api import current_agent
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.transport.control.messages import Scores
@@ -40,9 +39,8 @@ def adapters_installed(
     script = AdaptedScript(me, context)
     script.has_asked_for_rank = script.launcher == "python"
     # A script may train alone before it joins, even with a framework.
-    script.has_joined = not script.has_ranks and may_call_join(path)
-    remedy = ddp.NO_LOOP_REMEDY if script.has_ranks else unsupported.JOIN_REMEDY
-    keeps_backend = script.has_joined or script.has_ranks or context.job.agents.in_pool
+    script.has_joined = may_call_join(path)
+    keeps_backend = script.has_joined or context.job.agents.in_pool
     script_token = current_script.set(script)
     agent_token = current_agent.set(script.join)
     receiver = functools.partial(_report, script) if context.job.best else None
@@ -51,10 +49,7 @@ def adapters_installed(
         with (
             nullcontext() if keeps_backend else on_torch_backend(path, context.job.seed, me),
             launcher.watching_for_ranks(script),
-            ddp.as_rank_zero(script) if script.has_ranks else nullcontext(),
-            nullcontext()
-            if script.has_joined
-            else unsupported.refusing_unshared_steps(script, remedy),
+            nullcontext() if script.has_joined else unsupported.refusing_unshared_steps(script),
         ):
             yield script
     finally:

@@ -60,7 +60,7 @@ def watching_for_ranks(script: AdaptedScript) -> Iterator[None]:
     try:
         yield
     except KeyError as error:
-        if error.args and error.args[0] in RANK_VARIABLES and not script.has_ranks:
+        if error.args and error.args[0] in RANK_VARIABLES:
             script.relaunch("torchrun", f"The script needs the variable {error.args[0]}.")
         raise
     except RealRanksNeeded as error:
@@ -107,10 +107,10 @@ def has_imported_framework() -> bool:
     return any(name.startswith(FRAMEWORK_MODULES) for name in names)
 
 
-def _on_framework(name: str) -> None:
+def _on_framework(_: str) -> None:
     if (script := adapted_script()) is not None:
         os.environ.__class__ = _Environ
-        script.note_framework(name)
+        script.has_framework = True
 
 
 def _on_training(_: str) -> None:
@@ -123,7 +123,7 @@ def _init_process_group(
 ) -> Any:
     world_size = inspect.signature(original).bind(*args, **options).arguments.get("world_size")
     script.has_asked_for_rank = True
-    if not script.has_ranks and world_size != 1:
+    if world_size != 1:
         reason = f"The script creates a process group at {script_place()}."
         script.relaunch("torchrun", reason)
         raise RealRanksNeeded(reason)

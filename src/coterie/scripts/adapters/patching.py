@@ -18,9 +18,11 @@ from typing import Any, NoReturn, TypeVar
 import torch
 
 from coterie.config.job import Launcher
+from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.machine.dependencies.private_names import missing_error
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
+from coterie.sync.real_ranks import is_plain, unsupported_transform
 from coterie.transport.control.rank_messages import Relaunch
 
 T = TypeVar("T")
@@ -50,7 +52,7 @@ class AdaptedScript:
 
     def join(self) -> GroupAgent:
         """Return the agent to the script. Adapters step aside, unless one is training already."""
-        self.note_framework("coterie.join()")
+        self.has_framework = True
         self.has_joined |= self.me.things is None
         return self.me
 
@@ -61,16 +63,17 @@ class AdaptedScript:
         return self.context.job.script.launcher
 
     @property
-    def has_ranks(self) -> bool:
-        """Whether the script has the variables of torchrun, although its batches are shared."""
-        return self.context.job.has_ranks
+    def may_run_unshared(self) -> bool:
+        """Whether the options allow a mode in which Coterie exchanges nothing."""
+        job = self.context.job
+        return job.script_mode == "auto" and is_plain(job.strategy)
 
     @property
     def may_run_alone(self) -> bool:
         """Whether a pool runs the script in one process, so that it need not share its training."""
         job = self.context.job
-        is_single = job.num_ranks == job.agents.num_requested == 1 and not self.has_ranks
-        return job.agents.in_pool and job.script_mode == "auto" and is_single
+        is_single = job.num_ranks == job.agents.num_requested == 1
+        return job.agents.in_pool and self.may_run_unshared and is_single
 
     def continue_alone(self) -> bool:
         """Let the script continue without adapters if it may, and return whether it does."""
@@ -81,11 +84,22 @@ class AdaptedScript:
         return self.me.trains_by_itself
 
     def relaunch(self, launcher: Launcher, reason: str, is_alone: bool = False) -> None:
-        """Start the script again on all agents, or return if it has already taken a step."""
-        if not (self.me.trains_by_itself or (self.me.has_begun() and self.me.loop.num_step_calls)):
+        """Start the script again on all agents, or return if it has already taken a step.
+
+        Raises:
+            JobError: If the script needs real ranks, but the options rule them out.
+        """
+        if self.me.trains_by_itself or (self.me.has_begun() and self.me.loop.num_step_calls):
+            return
+        job = self.context.job
+        if job.script_mode != "shared-batches":
             self.context.relaunch(
                 Relaunch(earlier=self.launcher, launcher=launcher, reason=reason, is_alone=is_alone)
             )
+        elif launcher == "torchrun":
+            transform = unsupported_transform(job.strategy)
+            row = "real-ranks/strategy" if transform else "script/torchrun"
+            raise JobError(f"{reason} {unsupported(row, transform)}") from None
 
     def use_real_ranks(self, reason: str) -> NoReturn:
         """Start again with real ranks, or raise JobError if the user has to choose them."""
@@ -93,15 +107,9 @@ class AdaptedScript:
             self.relaunch("torchrun", reason)
         raise JobError(f"{reason} {REAL_RANKS_REMEDY}") from None
 
-    def note_framework(self, name: str) -> None:
-        """Record that the script uses a framework, which must not see the variables of torchrun."""
-        self.has_framework = True
-        if self.launcher == "maybe-torchrun":
-            self.relaunch("python", f"The script uses {name}.")
-
     def note_divided_work(self, how: str) -> None:
         """Start a script that only infers again with real ranks, so that no item is repeated."""
-        is_open = self.context.job.script_mode == "auto" and self.launcher in ("unknown", "python")
+        is_open = self.may_run_unshared and self.launcher in ("unknown", "python")
         if is_open and not (self.may_train or self.may_run_alone or self.me.has_begun()):
             self.relaunch("inference", f"The script divides its work with {how}.")
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import functools
+import linecache
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
@@ -48,6 +50,20 @@ def calls_join(path: Path) -> bool:
     aliases = dict(_imports(tree))
     calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
     return any(_imported_name(call.func, aliases) == JOIN for call in calls)
+
+
+def locate(file: str, line: int) -> tuple[ast.AST, ast.stmt | None]:
+    """Return the innermost function and statement at a line."""
+    tree = _parse_file(file)
+    statements = (each for each in ast.walk(tree) if isinstance(each, ast.stmt))
+    around = [each for each in statements if each.lineno <= line <= (each.end_lineno or 0)]
+    functions = [tree, *(each for each in around if isinstance(each, ast.FunctionDef))]
+    return functions[-1], around[-1] if around else None
+
+
+@functools.cache
+def _parse_file(file: str) -> ast.Module:
+    return ast.parse("".join(linecache.getlines(file)))
 
 
 def imported_packages(trees: dict[Path, ast.Module]) -> set[str]:

@@ -31,19 +31,9 @@ ENTRY_POINTS = {
     "lightning_fabric": ("fabric", "Fabric"),
     "horovod.torch": ("launcher", "init"),
 }
-COLLECTIVES = (
-    *("all_gather", "all_gather_into_tensor", "all_gather_single", "all_gather_object"),
-    *("gather", "gather_object", "scatter", "scatter_object_list"),
-    *("reduce_scatter", "reduce_scatter_tensor", "all_to_all", "all_to_all_single"),
-    *("send", "recv", "isend", "irecv", "batch_isend_irecv"),
-    *("send_object_list", "recv_object_list"),
-)
 NOT_JOINED_ERROR = (
     "The script calls {optimizer}.step() at {place} without having joined the run, so each agent "
-    "would train alone. {remedy}"
-)
-JOIN_REMEDY = (
-    "Add `me = coterie.join()` and `model, optimizer, loader = "
+    "would train alone. Add `me = coterie.join()` and `model, optimizer, loader = "
     "me.prepare(model, optimizer, loader)`, or train with transformers' Trainer, Accelerate, "
     "Lightning's Trainer or DistributedDataParallel."
 )
@@ -98,7 +88,7 @@ def patch(module: ModuleType) -> None:
         library.patch(owner, attribute, partial(refuse, row, f"{module.__name__}.{name}"))
 
 
-def refusing_unshared_steps(script: AdaptedScript, remedy: str) -> AbstractContextManager[object]:
+def refusing_unshared_steps(script: AdaptedScript) -> AbstractContextManager[object]:
     """Return a context in which an optimizer step raises JobError until the script is shared."""
     earlier_modules = set(sys.modules)
 
@@ -112,14 +102,11 @@ def refusing_unshared_steps(script: AdaptedScript, remedy: str) -> AbstractConte
         files = (s.get("__file__") for s in scopes if _package(s) not in _LIBRARIES)
         script.has_joined = any(calls_join(Path(file)) for file in files if isinstance(file, str))
         if not (script.has_joined or script.continue_alone()):
-            if script.has_asked_for_rank and not script.has_ranks:
+            if script.has_asked_for_rank:
                 script.relaunch("torchrun", "The script trains alone because it has found no rank.")
-            job = script.context.job
-            if job.agents.in_pool and job.script_mode == "auto" and not script.has_ranks:
+            if script.context.job.agents.in_pool and script.may_run_unshared:
                 script.relaunch("torchrun", "The script trains by itself.", is_alone=True)
             name = type(optimizer).__name__
-            raise JobError(
-                NOT_JOINED_ERROR.format(optimizer=name, place=script_place(), remedy=remedy)
-            )
+            raise JobError(NOT_JOINED_ERROR.format(optimizer=name, place=script_place()))
 
     return register_optimizer_step_pre_hook(check)

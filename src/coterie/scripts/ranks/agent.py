@@ -131,6 +131,8 @@ class RankHosting:
             earlier_since_s=order.earlier_since_s,
             outdated_files=order.outdated_files,
             is_queued=job.is_queued_script,
+            strategy=job.strategy,
+            seed=job.seed,
         )
         # Ranks that share a throttled agent also share its fraction of the time.
         rest_ratio = self.rest_ratio and (1 + self.rest_ratio) * len(order.slots) - 1

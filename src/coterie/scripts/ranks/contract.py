@@ -43,7 +43,7 @@ class RankProgress:
 
 @dataclass(frozen=True)
 class SnapshotSettings:
-    """When the ranks save their state and stop, and which state they start from."""
+    """When the ranks synchronise, save their state and stop, and which state they start from."""
 
     folder: Path  # in which rank 0 creates a subfolder for each snapshot
     every_s: float | None = None  # None chooses the interval from the cost of a snapshot
@@ -57,6 +57,8 @@ class SnapshotSettings:
     earlier_files: tuple[str, ...] = ()  # that earlier attempts wrote below the project folder
     outdated_files: tuple[str, ...] = ()  # relative to it; a lost machine has a newer version
     is_queued: bool = False  # whether a pool runs the script
+    strategy: str = "auto"
+    seed: int = 0  # for a strategy that draws random numbers
 
 
 class RankLink(Protocol):

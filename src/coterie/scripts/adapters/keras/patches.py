@@ -45,7 +45,7 @@ def patch(keras: ModuleType) -> None:
 def _trains_otherwise(script: AdaptedScript) -> bool:
     """Return whether the agents share the training of another framework, or none at all."""
     fit = script.state(KerasFit)
-    has_other = script.has_ranks or script.has_framework or has_imported_framework()
+    has_other = script.has_framework or has_imported_framework()
     return fit.is_alone or (has_other and fit.steps is None)
 
 

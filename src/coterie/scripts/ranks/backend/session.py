@@ -148,7 +148,7 @@ class Session:
             self._peers.close()
             raise dist.DistNetworkError(
                 f"Rank {self.rank} could not connect to the ranks {missing}. Allow TCP connections "
-                "between all machines, or use `--script-mode shared-batches`."
+                "between all machines, or use `me.prepare` in place of `torch.distributed`."
             )
 
     def _work(

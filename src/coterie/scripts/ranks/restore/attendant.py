@@ -25,6 +25,7 @@ ACTIVE_BYTES = 1 << 18  # Logs and these reports take much longer to write as mu
 _WAITING_MODULES = (
     *("torch.distributed", "torch.nn.parallel", "torch.autograd"),
     *("coterie.scripts.ranks.backend", "coterie.scripts.ranks.restore.peers"),
+    "coterie.scripts.ranks.strategy",
 )
 _LOCK_MODULES = ("threading", "concurrent.", "coterie.transport")
 

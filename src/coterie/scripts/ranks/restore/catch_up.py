@@ -147,6 +147,10 @@ class CatchUp:
         """Whether the script has taken the last step that the snapshot covers."""
         return self._has_arrived and self._training.position.num_steps >= self.num_steps
 
+    def begins_with(self, source: LoaderPass) -> bool:
+        """Return whether a pass is the one in which the run took its first step."""
+        return source.name == self.beginning.source
+
     def describe_start(self, file: str, written_s: float) -> Start:
         """Compare a script with how it began in the first place.
 
@@ -270,6 +274,7 @@ class CatchUp:
             return
         self._end = None
         training = self._training
+        training.strategy.synchronize()  # The run did so when it ended.
         if end["weights_digest"] not in (None, training.weights_digest()):
             training.model.load_state_dict(end["weights"], strict=False)
             roots = final_roots(training)

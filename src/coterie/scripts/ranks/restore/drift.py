@@ -24,7 +24,7 @@ from coterie.training.sketches import describe_platform, sketch_of
 DIVERGED_WARNING = (
     "The weights of {names} differ from those of {source} by more than rounding, so Coterie no "
     "longer keeps them together. Unless that is intended, make all ranks change their weights "
-    "alike, or use `--script-mode shared-batches`."
+    "alike."
 )
 DETERMINISTIC_WARNING = (
     "The ranks run on unlike machines, whose weights can drift apart by rounding. Coterie does not "

@@ -28,6 +28,7 @@ from coterie.scripts.ranks.contract import RankLink, RankProgress, SnapshotSetti
 from coterie.scripts.ranks.restore.attendant import MEETING_S, Attendant
 from coterie.scripts.ranks.restore.capture import Capture, is_dense
 from coterie.scripts.ranks.restore.catch_up import CatchUp, Diverged, final_roots, part_for
+from coterie.scripts.ranks.restore.epoch_start import EpochCatchUp, EpochStart
 from coterie.scripts.ranks.restore.generators import read_generator
 from coterie.scripts.ranks.restore.logs import rewind_logs
 from coterie.scripts.ranks.restore.loops import loop_indices, outermost_index
@@ -49,8 +50,11 @@ from coterie.scripts.ranks.restore.snapshots import (
     RankRecord,
     SnapshotWriter,
     StoredSnapshot,
+    read_epoch_start,
     weights_of,
 )
+from coterie.scripts.ranks.strategy.attach import StrategyHooks
+from coterie.sync.real_ranks import is_plain
 from coterie.training.serialization import check_weights
 from coterie.transport.control.rank_messages import SUSPENDED
 
@@ -99,8 +103,9 @@ def following_training(link: RankLink, settings: SnapshotSettings) -> Iterator[N
     follower = _Follower(link, settings)
     pid = os.getpid()
     error: BaseException | None = None
+    hooks = follower.hooks.installed() if follower.hooks else contextlib.nullcontext()
     try:
-        with follower.training.observed(follower):
+        with follower.training.observed(follower), hooks:
             yield
     except BaseException as raised:
         if follower.interruption.was_delivered and not isinstance(raised, Exception):
@@ -118,6 +123,7 @@ class _Follower:
         self.training = Training()
         self.writer = SnapshotWriter(link, settings.folder)
         self.interruption = Interruption(self._terminate)
+        self.hooks = None if is_plain(settings.strategy) else StrategyHooks(self.training, settings)
         self._link = link
         self._settings = settings
         self._limits = Limits(settings.until)
@@ -140,6 +146,8 @@ class _Follower:
     # -- what the script does ---------------------------------------------------------------------
 
     def on_model(self, wrapper: DistributedDataParallel, is_from_script: bool) -> None:
+        if self.hooks is not None:
+            self.hooks.attach(wrapper, is_from_script)
         if not is_from_script:
             self._give_up(NO_WRAPPER)
         elif self.training.position.num_steps:
@@ -149,8 +157,7 @@ class _Follower:
         elif self._peers is None:
             self._peers = Peers()
             if self._quiet is not None:
-                part = self._receive_snapshot(self._peers)
-                self._catch_up = CatchUp(part, self.training, self._link, self._quiet)
+                self._catch_up = self._create_catch_up(self._peers, self._quiet)
 
     def before_pass(self, source: LoaderPass, loader: DataLoader[Any]) -> None:
         if self._catch_up is not None:
@@ -182,6 +189,8 @@ class _Follower:
 
     def before_step(self, optimizer: Optimizer) -> None:
         script_sigterm.hold_back()
+        if self.hooks is not None:
+            self.hooks.check_attached()
         if self._quiet is not None:
             self._step_while_restoring()
         if (restart := self._restart) is not None and restart.is_starting:
@@ -193,7 +202,8 @@ class _Follower:
         if self._quiet is None and self._is_first and not self._is_stopped:
             if reason := self._limits.reached({"steps": self.training.position.num_steps}):
                 self._stop(reason)
-            if self._saver is None or self._saver.num_steps_late > MAX_STEPS_LATE:
+            is_alone = self._saver is None or self._saver.num_steps_late > MAX_STEPS_LATE
+            if is_alone and self.training.strategy.is_synchronized:
                 self._stop_if_requested()
 
     def after_step(self) -> None:
@@ -220,10 +230,15 @@ class _Follower:
         elif not self._is_stopped and self.training.position.num_steps:
             # A handler may have ended the script within a step, or before its training was over.
             is_cut_short = script_sigterm.was_delivered and (self._saver or self._passed_over)
-            if error is None and not is_cut_short:
+            strategy = self.training.strategy
+            can_agree = strategy.is_synchronized or dist.is_initialized()
+            if error is None and not is_cut_short and can_agree:
+                strategy.synchronize()
                 self._save_end()
             with contextlib.suppress(RuntimeError):  # A failed GPU cannot return the loss.
                 self._report()
+        elif self.hooks is not None and error is None and not self._is_stopped:
+            self.hooks.check_used()
 
     def close(self) -> None:
         self._attendant.close()
@@ -251,7 +266,7 @@ class _Follower:
         if self._peers is None or self._cause or not torch.is_grad_enabled():
             return
         if self._catch_up is not None:
-            if source.name == self._catch_up.beginning.source:
+            if self._catch_up.begins_with(source):
                 self._begin_catching_up(self._catch_up, self._peers, batches)
             return
         try:
@@ -284,6 +299,8 @@ class _Follower:
             num_epochs = training.num_epochs(is_pass_over=source is not training.source) or 0
             done = {"steps": training.position.num_steps, "epochs": num_epochs}
             reason = self._limits.reached(done)
+        if reason:
+            training.strategy.synchronize()
         if saver is not None and (reason or saver.is_due(source)):
             if (agreed := self._meet(saver, source, reason)) == HANDLER:
                 self._attendant.call_handler()
@@ -395,9 +412,19 @@ class _Follower:
 
     # -- restoring --------------------------------------------------------------------------------
 
+    def _create_catch_up(self, peers: Peers, quiet: QuietScript) -> CatchUp:
+        part = self._receive_snapshot(peers)
+        if "start" not in part:
+            return CatchUp(part, self.training, self._link, quiet)
+        began_s = self._settings.earlier_since_s
+        return EpochCatchUp(EpochStart(**part["start"]), began_s, self.training, self._link, quiet)
+
     def _receive_snapshot(self, peers: Peers) -> Any:
         if (folder := self._settings.restore_folder) is None:
             return peers.scatter(lambda _: None)
+        if (start := read_epoch_start(folder)) is not None:
+            self._stored_weights = start["weights"]
+            return peers.scatter(lambda _: {"start": start})
         snapshot = StoredSnapshot.read(folder)
         if (num := len(snapshot.records)) != peers.size:
             raise CheckpointError(

@@ -1,4 +1,4 @@
-"""Observes DDP wrappers, optimizers and DataLoaders without changing what they do."""
+"""Observes DDP wrappers, optimizers and DataLoaders, and tells the rank's strategy about them."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from coterie.scripts.file_layer import Calls, Policy, intercept
 from coterie.scripts.ranks.restore.capture import digest_of, is_dense
 from coterie.scripts.ranks.restore.loops import count_generators
 from coterie.scripts.ranks.restore.position import LoaderPass, Position
+from coterie.scripts.ranks.strategy.base import RankStrategy
 from coterie.scripts.user_loop.state.script_variables import is_own_frame
 
 MAX_LOSSES = 1024  # in one step
@@ -87,6 +88,8 @@ class Training:
 
     def __init__(self) -> None:
         self.position = Position()
+        self.strategy = RankStrategy()
+        self.num_optimizer_calls = 0
         self.source: LoaderPass | None = None  # of the newest step's batches
         self.modules: list[nn.Module] = []  # outlive their wrappers, for the final weights
         self.stepped: list[Optimizer] = []  # in the newest step
@@ -146,6 +149,11 @@ class Training:
         num = source.num_fetched if is_pass_over else source.num_trained
         return self.position.past_epochs + (num / source.length if source.length else is_pass_over)
 
+    def count_skipped_step(self, optimizer: Optimizer) -> None:
+        """Count a step that the other ranks may have taken."""
+        self._before_step(optimizer)
+        self._after_step(optimizer)
+
     @contextlib.contextmanager
     def observed(self, listener: Listener) -> Iterator[None]:
         """Observe the script that runs within the block."""
@@ -166,7 +174,7 @@ class Training:
             yield
 
     @property
-    def _is_home(self) -> bool:
+    def is_home(self) -> bool:
         """Whether this is the script's main thread, rather than a prefetcher or a loader worker."""
         return self._home == (os.getpid(), threading.get_ident())
 
@@ -205,21 +213,23 @@ class Training:
         if is_loss and len(self._losses) < MAX_LOSSES:
             is_plain = is_dense(args[0]) and args[0].numel() == 1 and args[0].is_floating_point()
             self._losses.append(args[0].detach() if is_plain else None)
+        self.strategy.before_backward()
         return original(*args, **options)
 
     def _iterate(self, original: Any, loader: DataLoader[Any]) -> Any:
         source = None
         with contextlib.suppress(Exception):  # A subclass may lack the usual attributes.
-            source = self.position.open_pass(loader) if self._is_home else None
+            source = self.position.open_pass(loader) if self.is_home else None
         if source is None:
             return original(loader)
         self._listener.before_pass(source, loader)
         return Batches(loader, original, source, self._uncompiled_fetch)
 
     def _fetch(self, batches: Batches) -> Any:
-        if not self._is_home:
+        if not self.is_home:
             return next(batches.inner)
         source = batches.source
+        self.strategy.before_batch(source)
         if not source.num_fetched:
             source.num_generators = count_generators(_caller())
         try:
@@ -239,7 +249,8 @@ class Training:
         return known
 
     def _before_step(self, optimizer: Optimizer, *_: object) -> None:
-        if not self._is_home or (not self._is_for_model(optimizer) and self.optimizers()):
+        self.num_optimizer_calls += 1
+        if not self.is_home or (not self._is_for_model(optimizer) and self.optimizers()):
             return  # Only some ranks may have such an optimizer, as for a linear probe.
         # The optimizers that follow each other on one batch, as in a GAN, make one step.
         if self._fetched or not self.stepped or optimizer in self.stepped:
@@ -247,10 +258,16 @@ class Training:
             self._is_stepping = True
         else:
             self.stepped.append(optimizer)
+        self.strategy.before_step(optimizer)
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
-        if not self._is_stepping or not self._is_home:
+        if not self.is_home:
             return
+        if self._is_stepping:
+            self._count_step(optimizer)
+        self.strategy.after_step()
+
+    def _count_step(self, optimizer: Optimizer) -> None:
         candidates = [*reversed(self._fetched), *filter(None, [self.source])]
         source = min(candidates, key=lambda each: each.is_closed, default=None)
         if source is not self.source and source is not None and not source.num_trained:

@@ -110,12 +110,16 @@ class Saver:
         num_steps = self.training.position.num_steps
         now_s = time.monotonic()
         follows_script = self.training.has_saved and now_s >= schedule.may_save_s
-        if self.link.take_save_request() or stop_reason or follows_script:
+        is_urgent = self.link.take_save_request() or bool(stop_reason)
+        if is_urgent or follows_script:
             schedule.save_at_s = 0.0
-        own = [schedule.next_stride(now_s, num_steps), now_s >= schedule.save_at_s, stop_reason]
-        own.append(self.peers.size > 1 and now_s >= self._drift.check_at_s)
+        own = self._propose(now_s, stop_reason, is_urgent)
         plan = self.peers.meet(num_steps, own, schedule.patience_s(now_s, num_steps))
         stride, should_save, agreed_reason, should_compare = plan or (None, False, "", False)
+        if plan is None and not self.training.strategy.is_synchronized:
+            stride = self.training.strategy.num_steps_to_sync  # A slow rank catches up only there.
+        if should_save or should_compare:
+            self.training.strategy.synchronize()
         if should_compare:
             self._drift.check()
         if should_save:
@@ -125,6 +129,17 @@ class Saver:
             schedule.record_snapshot(time.monotonic(), time.monotonic() - start_s, follows_script)
         schedule.record_meeting(time.monotonic(), num_steps, stride)
         return str(agreed_reason)
+
+    def _propose(self, now_s: float, stop_reason: str, is_urgent: bool) -> list[Any]:
+        """Return the next stride, whether to save, why to stop, and whether to check for drift."""
+        strategy = self.training.strategy
+        stride = self.schedule.next_stride(now_s, self.training.position.num_steps)
+        should_save = now_s >= self.schedule.save_at_s
+        should_compare = self.peers.size > 1 and now_s >= self._drift.check_at_s
+        if (should_save or should_compare) and not (strategy.is_synchronized or is_urgent):
+            # Ending a round of local steps by the clock would make the weights depend on timing.
+            return [min(stride, strategy.num_steps_to_sync), False, "", False]
+        return [stride, should_save, stop_reason, should_compare]
 
     def _save(self, source: LoaderPass) -> None:
         record = None

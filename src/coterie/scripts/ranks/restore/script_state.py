@@ -63,7 +63,7 @@ class ScriptState:
 
     def reset_numbers(self) -> None:
         """Give the script's numbers their first values, so that skipped epochs never stop early."""
-        variables = ScriptVariables(inspect.currentframe())
+        variables = self.variables()
         for key, value in list(variables.search()):
             node = self._start.nodes.get(child(key[0], SEPARATOR.join(key[1:])), "")
             is_number = type(value) is int or isinstance(value, float) or _is_one_value(value)
@@ -71,6 +71,10 @@ class ScriptState:
                 variable = variables.get(key)
                 if variable is not None and not variable.is_loop_index:
                     variable.assign(json.loads(node)[2])
+
+    def variables(self) -> ScriptVariables:
+        """Return the variables of the script's running functions and of their modules."""
+        return ScriptVariables(inspect.currentframe())
 
     def _scopes(self) -> dict[str, Any]:
         modules = {n: (vars(sys.modules[n]), None) for n in self._modules if n in sys.modules}
@@ -80,7 +84,11 @@ class ScriptState:
     def _roots(self) -> dict[str, dict[str, Any]]:
         training = self._training
         roots: dict[str, dict[str, Any]] = {
-            TRAINED: {"models": training.wrappers(), "optimizers": training.optimizers()},
+            TRAINED: {
+                "models": training.wrappers(),
+                "optimizers": training.optimizers(),
+                "strategy": training.strategy.state,
+            },
             GENERATORS: global_generators(training.device),
         }
         for scope, (owner, frame) in self._scopes().items():

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from coterie.data.pretrained.weights_files import STATE_DTYPES
 from coterie.errors import CheckpointError
+from coterie.migrations.ddp_scripts import migrate_ranks_start
 from coterie.runs.checkpoints.checkpoint import describe_layout
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.capture import digest_of, is_dense
@@ -81,6 +82,15 @@ class StoredSnapshot:
             earlier = load((folder / EARLIER_MODEL_FILE).read_bytes())
         tensors = state["tensors"] | {digest_of(each): each for each in earlier.values()}
         return cls(state["records"], tensors, weights, end)
+
+
+def read_epoch_start(folder: Path) -> dict[str, Any] | None:
+    """Return the fields of an `EpochStart` if a checkpoint has no state for each rank."""
+    states = sorted(folder.glob("state/*"))
+    if (folder / RANKS_FILE).exists() or not states:
+        return None
+    start = migrate_ranks_start(unpack_state(states[0].read_bytes()))
+    return {**start, "weights": load((folder / MODEL_FILE).read_bytes())}
 
 
 class SnapshotWriter:

@@ -64,7 +64,6 @@ class BatchOrder:
         self._report = report
         self._reported_epoch = -1
         self.has_coupled_samples = False  # whether agents compute on each whole batch together
-        self.keeps_plain_batches = False  # see `SharedLoader.keep_plain_batches`
         self.keeps_rows = False  # whether an agent needs the same rows of all batches of a step
         batcher: Any = loader.batch_sampler
         self.is_regular = type(batcher) is BatchSampler  # only the last batch may be smaller
@@ -177,9 +176,9 @@ class BatchOrder:
         number = min(offsets, default=number)
         batches, own = self._parts(epoch, number, offsets.get(number, []))
         num_samples = sum(map(len, batches))
-        num_parts = len(batches) if self.keeps_plain_batches else self._accumulate
+        num_parts = self._accumulate
         is_short = len(own) < num_parts or min(map(len, own)) < min_samples
-        is_pooled = self.is_regular and not self.keeps_plain_batches  # else batches count equally
+        is_pooled = self.is_regular  # Otherwise, all batches count equally.
         if any(own) and is_short and is_pooled and num_samples > 1 and not self.has_coupled_samples:
             indices = [index for part in own for index in part]
             return StepBatches(split_step(indices, num_parts, min_samples).parts, number)

@@ -71,37 +71,11 @@ class SharedLoader(LoaderProxy):
         self._start_worker = start_worker
         self._device = torch.device(device)
         self._warn = warn
-        self.moves_batches = True  # A script that places its own model also places its batches.
         self._samples: Any = loader.dataset if samples is None else samples
         self._fetcher = BatchFetcher(loader, self._samples, loop.likely_next_batch)
         self._first_sizes: dict[str, int] = {}  # in the first epoch
         self._trains_without_grad = False  # as a generator under no_grad that feeds the loop
         self._open: _Iteration | None = None  # the one that gave the latest batch, until it ends
-        self._latest: tuple[int | None, bool] = None, True
-
-    def keep_plain_batches(self) -> None:
-        """Accumulate as a loop without Coterie does, for frameworks that count batches themselves.
-
-        The last step of an epoch then has only the remaining batches, and every batch of a step
-        has the same weight unless the script calls `me.weigh`.
-        """
-        if self._loop.order is not None:
-            self._loop.order.keeps_plain_batches = True
-
-    @property
-    def batch_index(self) -> int | None:
-        """The index within its epoch of the batch that was yielded last, if it is known."""
-        return self._latest[0]
-
-    @property
-    def ends_step(self) -> bool:
-        """Whether the batch that was yielded last is the last one of its step."""
-        return self._latest[1]
-
-    @property
-    def ends_epoch(self) -> bool:
-        """Whether the batch that was yielded last is the last one of its epoch."""
-        return self.ends_step and self.batch_index is not None and self.batch_index + 1 >= len(self)
 
     def __iter__(self) -> Iterator[Any]:
         num_ignored = self._loop.num_ignored_steps
@@ -172,7 +146,6 @@ class SharedLoader(LoaderProxy):
         """Yield a batch that does not count, and return whether the script seems to train."""
         loop = self._loop
         num_calls = self._loop.num_step_calls
-        self._latest = None, True
         with loop.discarding():
             for _ in range(loop.accumulate):
                 yield self._fetch(indices)
@@ -251,15 +224,7 @@ class SharedLoader(LoaderProxy):
         data = self._fetch(indices)
         step = self._loop.newest_step
         assert step is not None
-        number = step.batches.number
-        index = None if number is None else number * self._loop.accumulate + step.num_given - 1
-        self._latest = index, step.is_all_given
         if (weight := script_weight(self._loop.model, data)) is not None:
-            order = self._loop.order
-            if order and order.keeps_plain_batches and len(step.parts) > 1 and index is not None:
-                # Each batch is a mean over its own tokens, some of which other agents hold.
-                (whole,) = self._fetch_all([order.batch(step.data_epoch, index)])
-                weight *= order.batch_size / (script_weight(self._loop.model, whole) or 1.0)
             step.infer_weight(weight)
         if self._loop.loss_check is not None and step.parts[step.num_given - 1].scale:
             self._loop.loss_check.watch(data, indices)
@@ -269,7 +234,7 @@ class SharedLoader(LoaderProxy):
         return self._deliver(self._fetcher.fetch(indices))
 
     def _deliver(self, batch: Any) -> Any:
-        batch = to_device(batch, self._device) if self.moves_batches else batch
+        batch = to_device(batch, self._device)
         batch = pin_if_asked(self._loader, batch)
         if self._loop.pace is Pace.UNKNOWN:
             self._loop.tracer.note(batch)

@@ -11,7 +11,7 @@ from torch import Tensor
 from coterie.machine.dependencies.torch_internals import saved_by
 
 Node = Any
-MEAN_REDUCTION, SUM_REDUCTION = 1, 2  # as torch's loss functions save them
+SUM_REDUCTION = 2  # as torch's loss functions save it
 GATHERED = "coterie.gathered"  # marks the result of `me.gather`
 LOSS_SCALING = "coterie.loss_scaling"  # marks the multiplication by a gradient scaler
 STANDARD_LOSSES = {

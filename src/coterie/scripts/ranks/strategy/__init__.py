@@ -1,0 +1,1 @@
+"""Applies a strategy to the DDP model of a script with real ranks."""
