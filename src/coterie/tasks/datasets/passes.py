@@ -191,14 +191,17 @@ class Streamed(_EpochAware):
 
 
 def until_deadline(stream: Iterable[Any], timeout_s: float) -> Iterator[Any]:
-    """Yield the items of a stream that is being counted, or raise JobError if it seems endless."""
-    deadline_s = time.monotonic() + timeout_s
+    """Yield the items of a stream that is being counted, or raise JobError if it seems endless.
+
+    Only CPU time counts, so that a busy machine or a slow disk does not refuse a finite stream.
+    """
+    deadline_s = time.thread_time() + timeout_s
     for item in stream:
-        if time.monotonic() > deadline_s:
+        if time.thread_time() > deadline_s:
             raise JobError(
-                f"The iterable dataset has not ended within {timeout_s:g} s, so its samples cannot "
-                "be counted. Pass `coterie.Streamed(dataset, num_samples=N)` to the DataLoader. "
-                "If the dataset is endless, choose an N that training does not reach."
+                f"The iterable dataset has not ended within {timeout_s:g} s of CPU time, so its "
+                "samples cannot be counted. Pass `coterie.Streamed(dataset, num_samples=N)` to the "
+                "DataLoader. If the dataset is endless, choose an N that training does not reach."
             )
         yield item
 
