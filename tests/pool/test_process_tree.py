@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from coterie.launch.lending import background, visiting_process
+from coterie.launch.lending import background, lent_process, visiting_process
 from coterie.launch.lending.background import Background
 from coterie.launch.lending.lent_process import LentProcess
 from coterie.machine.host import lent_agents
@@ -312,3 +312,25 @@ def test_a_process_that_appears_during_a_search_is_awaited(monkeypatch):
     monkeypatch.setattr(psutil, "pids", lambda: next(listings))
     monkeypatch.setattr(Family, "_search", lambda self, pids: [*pids - {2}])
     assert Background(Family(0, lent_agents.Loan("", 0, "", "")), [1], "").processes() == [3]
+
+
+@needs_linux
+@pytest.mark.processes
+def test_a_process_is_asked_to_leave_although_ctrl_c_interrupted_the_first_request(
+    start, tmp_path, monkeypatch
+):
+    def interrupt(pid):
+        raise KeyboardInterrupt
+
+    monkeypatch.chdir(tmp_path)
+    process = LentProcess(["worker", "go"], {}, str(tmp_path), "a job", tmp_path / "out")
+    try:
+        until((tmp_path / "pid").exists)
+        with monkeypatch.context() as patch:
+            patch.setattr(lent_process, "cpu_seconds", interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                process.stop()
+        process.stop()
+        until((tmp_path / "saved").exists)
+    finally:
+        process.kill()

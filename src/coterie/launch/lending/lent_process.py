@@ -107,12 +107,13 @@ class LentProcess:
         self._kill_at_s = min(self._kill_at_s, time.monotonic() + deadline_s)
         if self.is_leaving:
             return
-        self.is_leaving = True
         self._has_computed()
         if not self._process.pid:
             self._process.kill()  # This withdraws the request from the fork server.
         elif (process := self._keeper or self._process).poll() is None:
             send_signal(process.pid, signal.SIGTERM)
+        # This comes last, so that a call that Ctrl-C has interrupted is repeated.
+        self.is_leaving = True
 
     def kill(self) -> None:
         self._find_family().kill()
