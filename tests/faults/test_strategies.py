@@ -19,13 +19,13 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 NAMES = ("agent-0", "agent-1", "agent-2", "agent-3")
 JOB: dict[str, Any] = {
-    # So slow a disk that a plan leaves nobody out, on any machine.
+    # A kill counts only if its agent had work, so the plan must leave nobody out.
     "task": {
         "model": "shop:net",
         "train": {"call": "shop:from_disk", "with": {"ms_per_sample": 1.5}},
         "test": "shop:samples",
     },
-    "agents": {"local": 4, "speeds": [1.0, 1.0, 1.0, 1.0]},
+    "agents": {"local": 4, "speeds": [1.0, 1.0, 1.0, 1.0], "use_all": True},
     "until": {"minutes": 5},
     "checkpoint_every_s": 0.5,
 }
