@@ -1,8 +1,12 @@
 """The main process of a script stays on the user's machine, and its output is shown once."""
 
+import json
+import math
+
 import pytest
 
 from coterie.coordinator.main_process import summary_notes
+from coterie.coordinator.state.step_losses import StepLosses
 from coterie.transport.control import messages
 from tests.support.coordinator_harness import SCRIPT_JOB
 
@@ -128,6 +132,21 @@ def test_a_mean_loss_includes_a_lost_agent_but_not_its_repeated_step(start, step
     h.kill("b")
     h.send("a", messages.SharedValue(key=f"{messages.StepLoss.MEAN_KEY} {steps}", value="null"))
     assert h.messages_of(messages.SharedValue, to="a")[-1].value == mean
+
+
+def test_a_mean_loss_includes_the_steps_of_a_checkpoint():
+    def losses(**by_step):
+        kept = StepLosses()
+        for step, loss in by_step.items():
+            sizes = {"weight": 1.0, "fraction": 1.0, "group_version": 1}
+            kept.add("a", messages.StepLoss(step=int(step[1:]), loss=loss, **sizes))
+        return kept
+
+    meta = json.loads(json.dumps(losses(s0=1.0, s1=math.nan, s2=9.0).to_checkpoint()))
+    resumed = losses(s2=2.0, s3=3.0)  # It repeats a step.
+    resumed.load_checkpoint(meta)
+    assert (resumed.mean(range(4)), resumed.mean(range(5))) == (2.0, None)
+    assert resumed.to_checkpoint() == {"step_losses": {"0": 1.0, "1": None, "2": 2.0, "3": 3.0}}
 
 
 def test_the_summary_repeats_a_warning_about_a_scripts_files(start):

@@ -70,3 +70,17 @@ def test_only_the_resumed_script_runs_its_ending(desk, monkeypatch, set_up):
     shared = torch.load(notes / "weights.pt")
     assert desk.finish(desk.python("small.py")).code == 0
     torch.testing.assert_close(shared, torch.load(notes / "weights.pt"))
+
+
+def test_the_logged_loss_includes_the_steps_before_a_stop(desk, monkeypatch):
+    # With accumulation, each agent knows only a part of each step's loss.
+    set_up = TRAINER.replace("use_cpu=True", "use_cpu=True, gradient_accumulation_steps=2")
+    set_up += """
+fit = train
+train = lambda: pathlib.Path(os.environ["NOTES"], "loss").write_text(str(fit().training_loss))
+"""
+    notes = write_script(desk, monkeypatch, set_up)
+    stop_and_resume(desk, notes, 2, "SIGINT")
+    shared = float((notes / "loss").read_text())
+    assert desk.finish(desk.python("small.py")).code == 0
+    assert shared == pytest.approx(float((notes / "loss").read_text()), rel=1e-4)

@@ -185,6 +185,8 @@ def _adopt_task(run: Run, ready: messages.TaskReady) -> None:
         if run.resume
         else SampleLedger(num_train=ready.num_train)
     )
+    if run.resume:
+        run.progress.step_losses.load_checkpoint(run.resume.meta)
     run.results.last_saved_round = run.progress.ledger.committed
     if steps := ready.script_steps:
         num_before = max(0, steps.first - run.progress.ledger.num_steps)
