@@ -156,6 +156,11 @@ def test_a_run_is_resumed_by_its_folder(tmp_path: Path) -> None:
     assert then.summary["metrics"] == whole.summary["metrics"]
 
 
+def test_resume_needs_a_folder(tmp_path):
+    with pytest.raises(JobError, match="`resume` is True"):
+        run(tmp_path, resume=True)
+
+
 def test_a_resume_warns_that_changed_hyperparameters_are_ignored(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -184,7 +184,7 @@ def start_with_options(
 
 
 def check_options(function: str, options: Mapping[str, object], known: Collection[str]) -> None:
-    """Raise JobError for a keyword argument that `train` or `federate` does not have."""
+    """Raise JobError for a keyword argument that `train` or `federate` cannot use."""
     advice = dict.fromkeys(
         ("federation", "privacy", "guests"), "Use coterie.federate() to train with guests."
     )
@@ -196,6 +196,9 @@ def check_options(function: str, options: Mapping[str, object], known: Collectio
         advice[key] = "Pass an optimizer such as functools.partial(torch.optim.Adam, lr=...)."
     advice |= {key: f"Pass until={{{key!r}: ...}} instead." for key in (*BUDGET_KEYS, "patience")}
     check_names(function, options, known, advice, ("batch", "optimizer", "until"))
+    resume = options.get("resume")
+    if resume is not None and not isinstance(resume, str | os.PathLike):
+        raise JobError(f"`resume` is {resume!r:.60}. Pass the folder of a run or of a checkpoint.")
 
 
 def _metrics_of(task: NamedTask) -> dict[str, Any]:
