@@ -7,6 +7,7 @@ import torch
 from safetensors.torch import load_file
 
 from coterie.migrations.ddp_scripts import migrate_ranks_start, migrate_script_meta
+from coterie.migrations.jobs import migrate_job
 from coterie.training.serialization import pack_state, unpack_state
 from tests.support.followed_ranks import Attempt
 from tests.support.stored_runs import COMPAT
@@ -74,3 +75,19 @@ def test_counters_and_a_schedule_of_steps_continue(tmp_path):
     text = f"step = 0\n{text}print('counted', step, scheduler.last_epoch)"
     run = resume(tmp_path, text, checkpoint)
     assert run.succeed().output.count("counted 20 20") == 2
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_rank_0_may_evaluate_after_the_epochs_that_local_steps_skip(tmp_path):
+    text = (PROJECT / "train.py").read_text()
+    evaluation = "    dist.get_rank() or model.eval().train()\n"
+    text = text.replace("    scheduler.step()\n", f"    scheduler.step()\n{evaluation}")
+    run = resume(tmp_path, text, strategy="local-sgd(4)", skips=True).succeed()
+    assert run.reports("progress")[-1]["num_steps"] == 20
+
+
+@pytest.mark.parametrize(("launcher", "mode"), [("torchrun", "auto"), ("python", "shared-batches")])
+def test_the_stored_job_of_a_script_for_torchrun_no_longer_shares_batches(launcher, mode):
+    job = {"script": {"launcher": launcher}, "script_mode": "shared-batches"}
+    assert migrate_job(job)["script_mode"] == mode

@@ -189,7 +189,7 @@ _SCRIPTS = (
             "model",
             "a strategy for anything but one plain DDP model",
             "The strategy becomes the communication hook of one model, which all ranks hold.",
-            "Remove `--strategy`, or wrap one module in `DistributedDataParallel`.",
+            "Remove `--strategy`, or use one `DistributedDataParallel` without a hook of your own.",
         ),
         Restriction(
             "framework",

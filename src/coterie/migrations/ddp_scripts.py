@@ -13,6 +13,15 @@ State = Mapping[str, Any]
 RANK_LAUNCHERS = ("maybe-torchrun", "torchrun")
 
 
+def migrate_script_mode(job: State) -> dict[str, Any]:
+    """Let the checkpoint decide the mode if a job pins a script for torchrun to shared batches."""
+    script = job.get("script")
+    is_for_torchrun = isinstance(script, Mapping) and script.get("launcher") in RANK_LAUNCHERS
+    if is_for_torchrun and job.get("script_mode") == "shared-batches":
+        return {**job, "script_mode": "auto"}
+    return dict(job)
+
+
 def migrate_script_meta(meta: State, events: Iterable[State]) -> State:
     """Return the meta of a script's checkpoint, with real ranks if the script is for torchrun.
 

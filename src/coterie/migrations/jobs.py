@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from coterie.migrations.ddp_scripts import migrate_script_mode
 from coterie.migrations.references import migrate_reference
 from coterie.migrations.strategies import migrate_strategy
 
@@ -70,7 +71,7 @@ def migrate_job(job: Values) -> dict[str, Any]:
     >>> migrate_job({"knowledge": {"gate": "open"}, "strategy": "kin(8)"})
     {'knowledge': {'acceptance': 'open'}, 'strategy': 'affinity-mean(8)'}
     """
-    return _with_current_names(job, ())
+    return migrate_script_mode(_with_current_names(job, ()))
 
 
 # -- names ---------------------------------------------------------------------------------------

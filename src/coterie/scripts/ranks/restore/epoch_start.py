@@ -98,6 +98,7 @@ class EpochCatchUp(CatchUp):
         source = batches.source
         if self.is_skipping and source in self._passes[: self._start.epoch] and source.length:
             self._skipped_epochs += 1 - source.num_fetched / source.length
+            self._training.strategy.synchronize()  # as at the end of a whole epoch
             raise StopIteration
         is_new_epoch = not source.num_fetched and any(source.key == e.key for e in self._passes)
         if self.is_skipping and self.state is not None and is_new_epoch:
