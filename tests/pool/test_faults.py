@@ -33,7 +33,8 @@ for _ in range(10):
 with open("result.txt", "w") as file:
     print(round(weight.item(), 3) + 0.0, file=file)
 """
-FAULTS = ("pool", "job", "coordinator", "machine", "reboot", "pause")
+# Each kind of fault occurs once. test_loop.py tries many orders of them in virtual time.
+FAULTS = ("pool machine job", "coordinator reboot pause")
 
 
 class Site:
@@ -75,9 +76,9 @@ class Site:
         return [(each.fraction, each.ended_s) for each in self.queue.entries()]
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_every_job_ends_once_and_passes_its_audit(tmp_path, seed):
-    rng = random.Random(seed)
+@pytest.mark.parametrize("faults", FAULTS)
+def test_every_job_ends_once_and_passes_its_audit(tmp_path, faults):
+    rng = random.Random(faults)
     with private_network(tmp_path, "first", "second") as (first, second):
         task = JOB["task"] | {"train": {"call": "shop:from_disk", "with": {"ms_per_sample": 4}}}
         job = JOB | {"task": task, "until": {"epochs": NUM_EPOCHS}, "checkpoint_every_s": 2}
@@ -89,7 +90,7 @@ def test_every_job_ends_once_and_passes_its_audit(tmp_path, seed):
         rng.shuffle(commands)
         for command in commands:
             first.run("submit", "--priority", rng.choice(["normal", "high"]), *command)
-        for fault in rng.sample(FAULTS, 3):
+        for fault in faults.split():
             site.await_progress()
             time.sleep(rng.uniform(0, 2))
             site.inject(fault, rng)
