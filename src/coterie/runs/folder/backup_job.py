@@ -24,6 +24,8 @@ MACHINE_KEYS = {
 def portable_job(job: Job, root: str, task_paths: Mapping[str, str | list[str]]) -> Job:
     """Return the job that continues on one machine, with new paths for some keys of its task."""
     values: dict[str, Any] = job.model_dump(by_alias=True, mode="json", exclude=MACHINE_KEYS)
+    if job.script is not None:
+        values["batch"] = 1  # An agent that joins late is told the size of the script's batches.
     if task_paths:
         values["task"] |= task_paths
     # These keys describe how the work is divided, so they need as many agents as before.
