@@ -53,6 +53,7 @@ def test_mps_has_no_more_memory_than_the_machine_or_metal_allow(main_bytes: int)
 
 def test_apple_s_gpu_computes_in_bfloat16_since_macos_14() -> None:
     with stand_in_gpu("mps") as patch:
+        patch.delenv("COTERIE_PRECISION")
         assert (
             training_dtype("auto", "mps") == pretrained_dtype("bfloat16", "mps") == torch.bfloat16
         )

@@ -13,14 +13,16 @@ ONE_DEVICE = "plain torch loop"  # the strategy of the runs that once logged no 
 LATER_WORLD_FIELDS = ("chain", "learned", "time_factors", "cut_off")
 
 
-def migrate_events(events: Iterable[Event]) -> Iterator[Event]:
+def migrate_events(events: Iterable[Event], run: Event | None = None) -> Iterator[Event]:
     """Yield the events of a log in the current format. They are changed in place.
+
+    A reader that continues within a log passes the last `run` event that it has read.
 
     >>> run, progress = {"kind": "run", "num_train": 8}, {"kind": "progress", "data_epoch": 1}
     >>> list(migrate_events([run, progress | {"samples": 12}]))[1]["epochs"]
     1.5
     """
-    run: Event = {}
+    run = run or {}
     for event in events:
         kind = event["kind"]
         if kind == "progress":

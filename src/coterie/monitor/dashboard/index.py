@@ -19,6 +19,7 @@ from pydantic import NonNegativeInt, TypeAdapter
 
 from coterie import __version__
 from coterie.machine.files.atomic_file import atomic_write
+from coterie.migrations.events import migrate_events
 from coterie.monitor.dashboard.digest import IGNORED_KINDS, Digest
 from coterie.runs.folder.find_run import EVENTS_FILE
 
@@ -91,7 +92,8 @@ def _add_lines(digest: Digest, lines: list[bytes]) -> None:
         if _IGNORED_LINE.match(line):
             continue
         try:
-            digest.add(orjson.loads(line))
+            [event] = migrate_events([orjson.loads(line)], digest.latest.get("run"))
+            digest.add(event)
         except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError):
             digest.count("damaged_lines", bool(line.strip()))
 
