@@ -90,12 +90,14 @@ def test_files_and_requests_give_the_same_predictions(folder):
         np.testing.assert_allclose(found, expected, atol=1e-5)
 
 
-def test_commands_warn_that_training_again_has_made_a_newer_run(folder, tmp_path):
+def test_the_name_of_a_job_means_its_newest_run_and_a_path_its_folder(folder, tmp_path):
     for name in ("people", "people-2", "people-10"):
         shutil.copytree(folder / "runs" / "people", tmp_path / name)
-    assert "people-10 is newer" in coterie(f"predict people --runs {tmp_path}").stderr
-    assert "people-10 is newer" in coterie(f"evaluate people people.csv --runs {tmp_path}").stderr
     assert not coterie(f"predict {tmp_path / 'people'} --runs {tmp_path}").stderr
+    assert f"Using {tmp_path / 'people-10'}," in coterie(f"predict people --runs {tmp_path}").stderr
+    assert "could mean" in coterie(f"runs rm people --runs {tmp_path}", 2).stderr
+    coterie(f"runs rm {tmp_path / 'people'} people-10 --runs {tmp_path}")
+    assert "people-2," in coterie(f"evaluate people people.csv --runs {tmp_path}").stderr
 
 
 def test_responses_name_the_class_and_warn_about_unknown_categories(folder):

@@ -120,7 +120,7 @@ def test_a_script_gets_its_own_options_as_they_were_written():
         ("--sweep lr=1,2 train job.yaml --resume", "new runs"),
         ("--sweep lr=1,2 serve small", "new runs"),
         ("--sweep lr=1,2 run train.py", "--best"),
-        ("--sweep lr=1,2 run --set best=val_loss train.py", "--best val_loss:min"),
+        ("--sweep lr=1,2 run --set best=drift train.py", "--best drift:min"),
         ("--sweep amp=true,false run --set best=f1 train.py --amp True", "write --amp={amp}"),
         ("--sweep lr=1,2 run --set best=f1 train.py --lr 3", "write --lr={lr}"),
     ],

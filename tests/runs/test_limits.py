@@ -39,3 +39,9 @@ def test_the_time_left_is_that_until_the_first_limit(until, left_s):
     limits = Limits(until)
     limits.time_left_s(0.0, {"steps": 1000, "minutes": 0.0})
     assert limits.time_left_s(10.0, {"steps": 1100, "minutes": 10 / 60}) == pytest.approx(left_s)
+
+
+def test_an_error_falls_to_its_limit():
+    assert not Limits({"mae": 0.1}).reached({}, {"mae": 0.5})
+    assert Limits({"mae": 0.1}).reached({}, {"mae": 0.05}) == "mae 0.05 reached 0.1"
+    assert not Limits({"mae": -0.1}).reached({}, {"mae": -0.5})

@@ -8,6 +8,7 @@ from typing import Literal
 from pydantic import model_validator
 
 from coterie.config.fields import JobSection, with_short_form
+from coterie.config.metric_direction import is_lower_better_by_name
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import JobError
 
@@ -26,9 +27,9 @@ class BestMetric(JobSection):
 
     metric: str
     """A metric of the task, or `test_loss`."""
-    mode: Literal["max", "min"] = "max"
-    """`max` if higher is better, and `min` if lower is better. For `test_loss` the default is
-    `min`."""
+    mode: Literal["auto", "max", "min"] = "auto"
+    """`max` if higher is better, and `min` if lower is better. `auto` knows common metrics, and
+    finds the direction of others from their course beside the loss."""
 
     __get_pydantic_json_schema__ = classmethod(with_short_form({"type": "string"}))
 
@@ -42,7 +43,19 @@ class BestMetric(JobSection):
 
     @property
     def is_lower_better(self) -> bool:
+        """Whether the lowest value is known to be best."""
+        if self.mode == "auto":
+            return bool(is_lower_better_by_name(self.metric))
         return self.mode == "min"
+
+    def has_direction(self, value: float = 0.0) -> bool:
+        """Return whether the direction is known. A negative error may have had its sign changed.
+
+        >>> [BestMetric(metric="mae").has_direction(value) for value in (0.5, -0.5)]
+        [True, False]
+        """
+        is_lower = is_lower_better_by_name(self.metric)
+        return self.mode != "auto" or is_lower is False or (is_lower is True and not value < 0)
 
 
 class WantedWeights(JobSection):
@@ -78,21 +91,6 @@ def best_metric_of(best: BestMetric | None, scores: Sequence[str]) -> BestMetric
         return best
     metric = next((name for name in scores if name != TEST_LOSS), TEST_LOSS)
     return BestMetric.model_validate(metric)
-
-
-def highest_loss_warning(best: BestMetric | None, scores: Sequence[str]) -> str:
-    """Return a warning if the highest value of a loss selects the best weights by default, or "".
-
-    >>> highest_loss_warning(None, ["val_loss"])
-    'The run keeps the weights with the highest `val_loss`...'
-    """
-    chosen = best_metric_of(best, scores)
-    if chosen == best or chosen.is_lower_better or "loss" not in chosen.metric.lower().split("_"):
-        return ""
-    return (
-        f"The run keeps the weights with the highest `{chosen.metric}`. To keep those with the "
-        f"lowest, name the metric `{TEST_LOSS}`."
-    )
 
 
 def check_best_metric(best: BestMetric | None, scores: Collection[str]) -> None:

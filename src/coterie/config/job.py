@@ -363,8 +363,7 @@ class Job(JobSection):
     """The number of epochs, or of federated rounds, between evaluations on the test data."""
     best: BestMetric | None = None
     """The metric that selects the best weights, such as `f1` or `{metric: rmse, mode: min}`. The
-    default is the highest value of the first metric, or the lowest test loss if there are no
-    metrics."""
+    default is the first metric, or the test loss if there are no metrics."""
     baselines: list[Literal["solo", "equal"]] = Field(default_factory=list)
     """What to compare the run's throughput with: `solo` measures each agent alone, and `equal`
     gives all agents equal shares of the batch."""

@@ -17,7 +17,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import needs_caller
 from coterie.config.overrides import with_overrides
 from coterie.errors import CoterieError, JobError, quoted
-from coterie.launch.display.output import WriteOutput, warn_if_newer_run
+from coterie.launch.display.output import WriteOutput
 from coterie.launch.evaluation.closing import Closing, closing_report
 from coterie.launch.jobs import earlier_run
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
@@ -67,7 +67,6 @@ def write_job(
     name = job_name(Path(f"{source.stem}.yaml")) if source else "federated"
     resumed = _resumed_folders(settings, runs, with_overrides({"name": name}, overrides)["name"])
     if start := earlier_run.earlier_start(model, settings, runs, resumed):
-        warn_if_newer_run(model, runs)
         task |= start.start_keys(settings)
         write_output(None, start.describe("starting point"))
     elif found := find_kind(model, lambda text: write_output(None, [WARNING_PREFIX + text])):

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from coterie.config.best_metric import deciding_value
 from coterie.config.federation import FEDERATED_BUDGETS
+from coterie.config.metric_direction import is_lower_better_by_name
 from coterie.config.task_specs import BUDGETS
 
 BUDGET_KEYS = frozenset({*BUDGETS, *FEDERATED_BUDGETS})  # all other keys of `until` are metrics
@@ -72,10 +73,16 @@ class Limits:
         """Describe the first limit that is reached, or return "" if there is none."""
         for key, limit in self.until.items():
             value = done.get(key, metrics.get(key) if metrics else None)
-            if value is None or not deciding_value(metrics or {}, key, value) >= limit:
+            # An error falls to its limit, unless its sign was changed.
+            sign = (
+                -1 if key not in BUDGET_KEYS and limit >= 0 and is_lower_better_by_name(key) else 1
+            )
+            if value is None:
+                continue
+            if not sign * deciding_value(metrics or {}, key, value) >= sign * limit:
                 continue
             text = f"{value:{'.4g' if abs(value) < 1e4 else '.0f'}}"
-            if value >= limit:
+            if sign * value >= sign * limit:
                 return f"{key} {text} reached {limit:g}"
             return f"{key} passed a check for {limit:g}, but was only {text} in new episodes"
         return ""

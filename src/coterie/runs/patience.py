@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job
+from coterie.config.metric_direction import falls_with_loss, loss_beside
 from coterie.config.task_specs import PATIENCE
 from coterie.runs.checkpoints.best_weights import BestScore, logged_scores
 from coterie.runs.log.event_text import metrics_of
@@ -24,7 +26,8 @@ class Patience:
         spec: Any = job.task
         spec = spec.tasks[spec.students[learner]] if learner else spec
         self._best = best_metric_of(job.best, spec.scores if spec else ())
-        self._history = [(0, math.nan, 0)]  # the step, the best value and the evaluations since
+        self._evaluations: list[tuple[BestScore, float | None]] = []  # each with its loss
+        self._num_since_best = 0
 
     def restore(self, run: Path, num_steps: float) -> None:
         """Count the logged evaluations up to the step from which a run continues."""
@@ -34,15 +37,25 @@ class Patience:
 
     def add(self, step: int, metrics: Mapping[str, float]) -> None:
         """Count an evaluation. It replaces those of the same step and of steps that were undone."""
-        if self._limit and step:
-            while self._history[-1][0] >= step:
-                self._history.pop()
-            _, best, num = self._history[-1]
-            new = BestScore.of(metrics, self._best, step, 0)
-            self._history.append((step, new.value, 0) if new.beats(best) else (step, best, num + 1))
+        if not (self._limit and step):
+            return
+        new = BestScore.of(metrics, self._best, step, 0)
+        kept = [each for each in self._evaluations if each[0].num_steps < step]
+        self._evaluations = [*kept, (new, loss_beside(metrics, new.metric))]
+        is_lower_better = new.is_lower_better
+        if not new.has_direction:
+            course = [(s.value, loss) for s, loss in self._evaluations if math.isfinite(s.value)]
+            is_lower_better = falls_with_loss(course)
+        best = math.nan
+        self._num_since_best = 0
+        for score, _ in self._evaluations:
+            self._num_since_best += 1
+            if replace(score, is_lower_better=is_lower_better, has_direction=True).beats(best):
+                best = score.value
+                self._num_since_best = 0
 
     def reached(self) -> str:
         """Say that the patience has run out, or return ""."""
-        if not 0 < self._limit <= self._history[-1][2]:
+        if not 0 < self._limit <= self._num_since_best:
             return ""
         return f"{shown_name(self._best.metric)} stopped improving (until.patience={self._limit:g})"

@@ -118,6 +118,7 @@ class RunRecorder:
         self.num_polls = 0  # It shows another thread that the run's loop is not stuck.
         self.has_checkpoints = True  # A batch job keeps its rows elsewhere.
         self._num_steps = 0  # in the last `progress` event
+        self._loss: float | None = None  # in that event
         self._log_lock = threading.RLock()  # That thread reports a stall.
         self.start_clock()
 
@@ -165,6 +166,7 @@ class RunRecorder:
             stored = self._log.write(kind, **fields)
         if kind == "progress" and self.has_checkpoints:
             self._num_steps = fields.get("steps") or 0
+            self._loss = fields.get("loss")
         self.show(stored)
         return stored
 
@@ -270,7 +272,7 @@ class RunRecorder:
 
     def save_best(self, weights: FileData, name: str = BEST_FILE) -> None:
         """Write a file of best weights in a thread, unless the run folder has better ones."""
-        self._writer.add_best(name, weights)
+        self._writer.add_best(name, weights, self._loss)
 
     def rescore_best(self, weights: FileData) -> None:
         """Replace the best weights with a copy that has their score on other data."""

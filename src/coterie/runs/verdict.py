@@ -57,6 +57,8 @@ def compare_with_baselines(
         best = best_metric_of(job.best, [prefix + each for each in spec.scores])
         best = best if best == job.best else best_metric_of(job.best, spec.scores)
         wanted = {prefix + best.metric.removeprefix(prefix): best.is_lower_better}
+        if stored and not stored.has_direction and stored.metric in wanted:
+            wanted[stored.metric] = stored.is_lower_better
         wanted.setdefault(prefix + TEST_LOSS, True)  # The metric may be undefined for a constant.
         if getattr(spec, "forecast", None):
             yield from _compare_forecast(task, metrics)
@@ -95,8 +97,6 @@ def _warning(job: Job, task: str, name: str, score: BestScore, value: float) -> 
         return ""
     own, other = (shown_value(score.metric, each) for each in (score.value, value))
     remedy = REMEDIES.get(name, "Train for longer, or try another learning rate.")
-    if job.best is None and score.metric in getattr(job.task, "metrics", ()):
-        remedy += f" If lower is better, set `best: {{metric: {score.metric}, mode: min}}`."
     if job.privacy and job.privacy.epsilon:
         remedy = "The noise may be too strong. Raise `privacy.epsilon`, or add guests or data."
     return (

@@ -18,6 +18,7 @@ from coterie.runs.checkpoints.best_weights import (
     keep_if_better,
     read_score,
 )
+from coterie.runs.folder.find_run import OWN_FILES
 from coterie.training.serialization import tensor_parts
 
 
@@ -30,6 +31,31 @@ def weights(metrics: dict[str, float], by: str = "accuracy") -> bytes:
 
 def stored(run: Path) -> float:
     return round(load_file(run / BEST_FILE)["w"].item(), 3)
+
+
+@pytest.mark.parametrize(
+    ("metric", "values", "losses", "best"),
+    [
+        ("rmse", [3, 1, 2], None, 1),
+        ("val_acc", [3, 1, 2], None, 3),
+        ("mae", [-3, -1, -2], None, -1),  # Its sign was changed.
+        ("wobble", [3, 1, 2], None, 1),
+        ("wobble", [5, 3, 4, 6, 7], [2, 1, 1.1, 1.2, 1.3], 3),  # It overfits.
+        ("wobble", [5, 8, 8.1, 8.2], [1, 0.5, 1.5, 2.5], 8.2),  # Only its loss does.
+        ("wobble", [2, 3, 9], [1, 2, 9], 2),  # It diverges.
+        ("wobble", [4, 5, 4.5, 2], [2, 1.99, 1.9, 1], 2),  # The first change misleads.
+        ("wobble", [1, 3, 2.9], [2, 1.99, 1], 1),
+    ],
+)
+def test_the_name_or_the_course_of_a_metric_gives_its_direction(
+    tmp_path, metric, values, losses, best
+):
+    for value, loss in zip(values, losses or [None] * len(values), strict=True):
+        keep_if_better(tmp_path, BEST_FILE, weights({metric: float(value)}, metric), loss)
+    assert stored(tmp_path) == best
+    assert read_score(tmp_path / BEST_FILE).is_lower_better == (best == min(values))
+    assert all(OWN_FILES.fullmatch(path.name) for path in tmp_path.iterdir())
+    assert [*all_scores(tmp_path)] == [tmp_path / BEST_FILE]
 
 
 def test_worse_and_equal_weights_change_nothing(tmp_path: Path) -> None:

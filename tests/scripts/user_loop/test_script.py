@@ -18,7 +18,7 @@ from coterie.config.job import Script
 from coterie.config.user_code import write_sources
 from coterie.errors import JobError, TrainingError
 from coterie.machine.limits.cpu_quota import CpuGrant
-from coterie.runs.checkpoints.best_weights import BEST_FILE, known_value
+from coterie.runs.checkpoints.best_weights import BEST_FILE, known_value, read_score
 from coterie.scripts.user_loop import loop
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus
@@ -189,28 +189,13 @@ def test_an_agent_that_was_left_out_reports_no_epoch_that_others_ended(
     assert scores == [{"merit": back_in}]
 
 
-@pytest.mark.parametrize(
-    ("metric", "keys", "num_warnings"),
-    [
-        ("val_loss", {}, 1),
-        ("test_loss", {}, 0),
-        ("glossary", {}, 0),
-        ("val_loss", {"best": {"metric": "val_loss", "mode": "min"}}, 0),
-    ],
-)
-def test_keeping_the_highest_loss_is_reported(tmp_path, metric, keys, num_warnings) -> None:
-    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), offer_epoch(1), block(3, 1), STOP)
-    text = LOOP.replace("    me.print(", f"    me.score({metric}=number)\n    me.print(", 1)
-    run(tmp_path, HEAD + text, orders, "2", **keys)
-    warnings = [each.text for each in orders.sent if isinstance(each, messages.DataWarning)]
-    assert sum("highest" in each for each in warnings) == num_warnings
-
-
-def test_a_script_alone_reports_once_that_it_keeps_the_highest_loss(tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize(("metric", "num_lines"), [("val_loss", 0), ("wobble", 1)])
+def test_a_script_alone_keeps_its_lowest_error(tmp_path, monkeypatch, capsys, metric, num_lines):
     monkeypatch.chdir(tmp_path)
-    exec(HEAD + "me.score(loss=2.0)\nme.score(loss=1.0)", {})
+    exec(HEAD + f"for value in (3.0, 2.0, 1.0, 1.5):\n    me.score({metric}=value)", {})
     open_run.close()
-    assert capsys.readouterr().err.count("highest `loss`") == 1
+    assert read_score(next(tmp_path.glob("runs/*/best.safetensors"))).value == 1.0
+    assert capsys.readouterr().err.count(f"lowest `{metric}`") == num_lines
 
 
 def test_a_script_resumes_from_a_checkpoint(tmp_path: Path) -> None:

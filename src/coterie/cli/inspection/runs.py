@@ -79,6 +79,7 @@ def rm(
         lines: list[str] = []
         beside: list[Path] = []
         folders = [_without_dots(each) for name in names for each in _folders(name, runs)]
+        _check_unambiguous(names, folders, runs)
         for folder in dict.fromkeys(folders):
             paths = remove_run(Queue(), folder, with_files)
             kept = left[str(folder)] = [path.name for path in paths if path.parent == folder]
@@ -89,6 +90,19 @@ def rm(
         for path in others:
             lines.append(f"Kept {path}, which is in use or has files that only --files deletes.")
         write_output({"left": left} | ({"kept": others} if others else {}), lines)
+
+
+def _check_unambiguous(names: list[str], folders: list[Path], runs: Path) -> None:
+    """Refuse a name that means one run as a folder, and another one for `predict`."""
+    from coterie.runs.folder.newest_run import trained_runs
+
+    for name in names:
+        found = trained_runs(name, runs)
+        if found and found[-1].resolve() not in map(Path.resolve, folders):
+            raise JobError(
+                f"{name} could mean {runs / name} or {found[-1]}, the newest run of that job. "
+                "Name the folder that you want to delete."
+            )
 
 
 def _folders(name: str, runs: Path) -> list[Path]:

@@ -23,7 +23,6 @@ from coterie.cli.output import (
 )
 from coterie.cli.training.finetune import parse_columns
 from coterie.errors import JobError
-from coterie.launch.display.output import warn_if_newer_run
 from coterie.launch.protect_inputs import check_outputs
 from coterie.machine.host.keep_awake import keep_awake
 from coterie.machine.processes.signals import interrupted_by_sigterm
@@ -155,7 +154,6 @@ def evaluate(
     """
     with command_output(as_json) as write_output, keep_awake(), interrupted_by_sigterm():
         options.check()
-        warn_if_newer_run(run, runs)
         if not files:
             options.reject([n for n in FILE_OPTIONS if n != "step"], "if a labelled file is given")
             write_output(*_play_episodes(run, options, runs))
@@ -169,7 +167,7 @@ def _is_model(path: Path, runs: Path) -> bool:
     from coterie.config.data_names import is_on_hub
     from coterie.data.pretrained.gguf_files import is_gguf
     from coterie.data.pretrained.model_files import is_hub_name
-    from coterie.runs.folder.find_run import is_run
+    from coterie.runs.folder.newest_run import names_run
     from coterie.serving.loading.source import Source
 
     name = path.as_posix()
@@ -177,7 +175,7 @@ def _is_model(path: Path, runs: Path) -> bool:
         return True
     if path.is_file() or is_on_hub(name):
         return False
-    return is_run(name, runs) or (is_hub_name(name) and path.suffix not in RECORD_SUFFIXES)
+    return names_run(name, runs) or (is_hub_name(name) and path.suffix not in RECORD_SUFFIXES)
 
 
 def _score_models(
@@ -235,8 +233,6 @@ def _score_file(run: str, paths: list[Path], options: EvaluateOptions, runs: Pat
         options.reject(
             ("agents", "invite", "listen", "engine"), "to one model's labels or plain loss"
         )
-        for name in others:
-            warn_if_newer_run(name, runs)
         sources = {run: source, **{name: Source.find(name, runs) for name in others}}
         return _score_models(sources, files, options)
     return evaluate_labelled(source, files, options.label, options, runs)
@@ -247,7 +243,9 @@ def _play_episodes(run: str, options: EvaluateOptions, runs: Path) -> Report:
     episodes = options.episodes
     if render is not None and render.suffix.lower() != ".gif":
         raise JobError(f"--render needs a file name that ends in .gif, but got {render}.")
-    folder = find_run(run, runs)
+    from coterie.runs.folder.newest_run import take_newest_run
+
+    folder = take_newest_run(run, runs) or find_run(run, runs)
     from coterie.launch.evaluate import USUAL_SCORES, TrainedAgent
 
     agent = TrainedAgent.of(folder, options.task, options.step)

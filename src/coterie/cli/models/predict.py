@@ -21,7 +21,6 @@ from coterie.cli.output import (
     command_output,
 )
 from coterie.errors import JobError
-from coterie.launch.display.output import warn_if_newer_run
 from coterie.launch.protect_inputs import check_outputs, recording_reads
 from coterie.machine.console.standard_streams import check_encodable
 from coterie.machine.dependencies.torch_import import import_torch, keep_freed_memory
@@ -232,7 +231,6 @@ def _export_folder(
     from coterie.serving.loading.load import load_trained, say_once
     from coterie.serving.loading.source import Source as ModelSource
 
-    warn_if_newer_run(source, runs)
     found = ModelSource.find(source, runs)
     folder = out or Path(f"{found.name}-{'merged' if merge else 'huggingface'}")
     replaced = [folder, *folder.glob("*config.json"), *folder.glob("*.safetensors")]

@@ -101,6 +101,10 @@ def serve(
                 wait_until(partial(_has_weights, each, options.step, runs), f"weights in {each}")
             found = sources.find_sources(source, runs)
             names = [options.name or each.name for each in found]
+            given = source
+            source = [_pinned(*pair, len(found)) for pair in zip(given, found, strict=True)]
+            if len(found) == 1 and source != given:
+                options = replace(options, name=names[0])
             with (
                 open_dashboard(options.dashboard, write_output) as show_run,
                 ServingLog.open(runs, joined(names), options.log_to) as log,
@@ -113,6 +117,14 @@ def serve(
                     source, names, runs, options, access, endpoint, log, write_output
                 )
                 _serve(session, _with_code(found[0], options))
+
+
+def _pinned(given: str, found: sources.Source, num_sources: int) -> str:
+    """Return a run's path, so that neither a replica nor a reload takes a newer run of its job."""
+    keeps_name = num_sources == 1 or found.path.name == found.name
+    if not (found.is_run and keeps_name):
+        return given
+    return "/".join(filter(None, [found.path.as_posix(), found.learner]))
 
 
 def _with_code(source: sources.Source, options: ServeOptions) -> sources.Source:

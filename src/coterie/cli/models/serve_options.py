@@ -17,7 +17,6 @@ from coterie.cli.models.model_options import Bits, ModelOptions, RayAddress
 from coterie.cli.output import Memory, WriteOutput
 from coterie.config.support import unsupported
 from coterie.errors import JobError
-from coterie.launch.display.output import warn_if_newer_run
 from coterie.launch.inference.on_agents import print_change, print_plan
 from coterie.launch.inference.placement import Placement, PlacementRules, choose_placement
 from coterie.launch.inference.settings import PlacementSettings
@@ -274,8 +273,6 @@ class ServeOptions(SplitOptions):
         from coterie.serving.loading.open_adapters import open_adapters
         from coterie.serving.loading.source import find_sources
 
-        for source in sources:
-            warn_if_newer_run(source, runs)
         found = find_sources(sources, runs)
         model = open_adapters(found, self.step, self.device or None, self.use_keys, self.bits)
         return self.with_draft(model, runs)

@@ -7,7 +7,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from coterie.cli.models.serve_options import ServeSession
-from coterie.launch.display.output import warn_if_newer_run
 from coterie.launch.inference.on_agents import SplitModel
 
 if TYPE_CHECKING:
@@ -24,7 +23,6 @@ def serve_on_agents(
     from coterie.serving.replicas.pool import MIN_WAIT_S
 
     options = session.options
-    warn_if_newer_run(session.source, session.runs)
     source = replace(source, name=options.name or source.name)
     split = SplitModel(source, options, options.max_batch, options.use_keys, session.runs)
     if not num_local:

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from coterie.errors import JobError
-from coterie.launch.display.output import warn_if_newer_run
 from coterie.launch.inference.on_agents import SplitModel, print_change, print_plan
 from coterie.launch.inference.placement import Placement, PlacementRules, choose_placement
 from coterie.launch.inference.settings import PlacementSettings
@@ -71,7 +70,6 @@ def open_conversation(
             print_plan(plan)
 
     if placement.route == "split":
-        warn_if_newer_run(source, runs)
         announce_device(options.device, placement.num_local)
         split = SplitModel(found, options, 1, options.use_keys, runs)
         with split.running(placement.num_local, print_change, explain_unused_agents):

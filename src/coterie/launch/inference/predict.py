@@ -16,7 +16,6 @@ from coterie.data.samples.audio import AUDIO
 from coterie.data.samples.images import IMAGES, visible_files
 from coterie.data.samples.sample_files import expand_folder
 from coterie.errors import JobError
-from coterie.launch.display.output import warn_if_newer_run
 from coterie.launch.inference.batch import Batch, tell
 from coterie.launch.inference.batch_settings import PredictSettings
 from coterie.launch.protect_inputs import check_outputs, recording_reads
@@ -75,7 +74,6 @@ def predictions(
     ):
         with rare_collections():
             if batch.uses_agents:
-                warn_if_newer_run(name, runs)
                 announce_device(settings.device, batch.placement.num_local)
             batch.start("predict", runs, partial(settings.open_model, name, runs))
         results = _read(batch, paths, settings, suffix)

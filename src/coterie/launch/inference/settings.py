@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from coterie.errors import JobError
-from coterie.launch.display.output import warn_if_newer_run
 from coterie.machine.compute.memory_limit import parse_size
 
 if TYPE_CHECKING:
@@ -40,7 +39,6 @@ class ModelSettings:
         from coterie.machine.compute.devices import announce_device
         from coterie.serving.loading.open import open_model
 
-        warn_if_newer_run(source, runs)
         announce_device(self.device)
         return open_model(
             source,

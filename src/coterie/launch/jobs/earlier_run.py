@@ -32,7 +32,7 @@ from coterie.data.pretrained.model_files import (
     read_settings,
 )
 from coterie.errors import JobError
-from coterie.runs.folder.find_run import is_run
+from coterie.runs.folder.newest_run import names_run
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ def find_earlier_run(model: str, runs: Path) -> Source | None:
     path = Path(model)
     if path.is_file() or (path / CONFIG_FILE).is_file():
         return None
-    if not ((path / ADAPTER_FILE).is_file() or is_run(model, runs) or _is_hub_adapter(model)):
+    if not ((path / ADAPTER_FILE).is_file() or names_run(model, runs) or _is_hub_adapter(model)):
         return None
     from coterie.serving.loading.source import Source
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from coterie.config.best_metric import BestMetric, best_metric_of, highest_loss_warning
+from coterie.config.best_metric import BestMetric, best_metric_of
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.task_specs import NEGATIVE_LOSS, TEST_LOSS
@@ -30,8 +30,7 @@ def ranking_metric(job: Job) -> BestMetric:
             "or a key of the --score-file, as in: coterie submit --best eval_loss:min"
         )
     best = job.best or best_metric_of(None, job.task.scores if job.task else ())
-    has_mode = job.best is not None and "mode" in job.best.model_fields_set
-    if not has_mode and best.metric != NEGATIVE_LOSS and highest_loss_warning(None, [best.metric]):
+    if not best.has_direction():
         raise JobError(
             f"Say whether the lowest or the highest `{best.metric}` is best, as in: coterie "
             f"submit --best {best.metric}:min"

@@ -2,6 +2,8 @@
 
     runs/<name>/best.safetensors            a run with one model
     runs/<name>/best-<task>.safetensors     each separate task
+    runs/<name>/opposite-best.safetensors   the other extreme, if the metric's direction is unknown
+    runs/<name>/opposite-best.json          that metric and the loss at each evaluation
 
 The metrics are stored in the file's metadata, so they survive restarts and copies of the file.
 """
@@ -10,17 +12,19 @@ from __future__ import annotations
 
 import json
 import math
+import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
 from coterie.config.best_metric import BestMetric, deciding_value
+from coterie.config.metric_direction import falls_with_loss, loss_beside
 from coterie.errors import CheckpointError, CoterieError
-from coterie.machine.files.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write, replace_file
 from coterie.runs.checkpoints.checkpoint import free_path, write_synced
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -42,6 +46,7 @@ class BestScore:
     metrics: Mapping[str, float]
     num_steps: int
     num_epochs: float
+    has_direction: bool = True  # If not, its course decides `is_lower_better` in the run folder.
 
     @classmethod
     def of(
@@ -53,10 +58,18 @@ class BestScore:
         0.9
         """
         value = metrics.get(best.metric, math.nan)
-        return cls(best.metric, value, best.is_lower_better, dict(metrics), num_steps, num_epochs)
+        score = cls(best.metric, value, best.is_lower_better, dict(metrics), num_steps, num_epochs)
+        return replace(score, has_direction=best.has_direction(value))
+
+    @property
+    def mode_word(self) -> str:
+        """The word for the best value."""
+        return "lowest" if self.is_lower_better else "highest"
 
     def beats(self, other_value: float | None) -> bool:
         """Return whether this score is better than another value, or there is no other.
+
+        Any score without a direction may be better, so that its weights reach `keep_if_better`.
 
         >>> score = BestScore("test_loss", 0.3, True, {}, 1, 1.0)
         >>> score.beats(0.4), score.beats(0.3), score.beats(None)
@@ -64,7 +77,7 @@ class BestScore:
         """
         if not math.isfinite(self.value):
             return False
-        if other_value is None or math.isnan(other_value):
+        if other_value is None or math.isnan(other_value) or not self.has_direction:
             return True
         value = deciding_value(self.metrics, self.metric, self.value)
         return value < other_value if self.is_lower_better else value > other_value
@@ -88,9 +101,12 @@ def read_score(path: Path) -> BestScore | None:
     try:
         with safe_open(path, framework="np") as file:
             fields = json.loads((file.metadata() or {}).get(_SCORE_KEY, "null"))
-        return None if fields is None else BestScore(**fields)
+        score = BestScore(**fields)
     except (OSError, SafetensorError, ValueError, TypeError):
         return None
+    if score.has_direction:
+        return score
+    return replace(score, is_lower_better=falls_with_loss(_read_course(path)))
 
 
 def known_value(run: Path, best: BestMetric, task: str = "") -> float | None:
@@ -105,11 +121,13 @@ def all_scores(run: Path) -> dict[Path, BestScore]:
     return {path: score for path in paths if (score := read_score(path)) is not None}
 
 
-def keep_if_better(run: Path, name: str, data: FileData) -> BestScore | None:
+def keep_if_better(
+    run: Path, name: str, data: FileData, training_loss: float | None = None
+) -> BestScore | None:
     """Write a file of best weights unless the run has better ones.
 
     Returns:
-        The score if the file was written, and otherwise None.
+        The score of the file if it has changed, and otherwise None.
 
     Raises:
         CheckpointError: If the disk fails or the data is damaged. The earlier file is kept.
@@ -123,18 +141,74 @@ def keep_if_better(run: Path, name: str, data: FileData) -> BestScore | None:
                     f"The new best weights for {path} are damaged. The earlier ones are kept."
                 )
             earlier = read_score(path)
-            if earlier is not None and score.metric in earlier.metrics:
-                if not score.beats(earlier.metrics[score.metric]):
-                    partial.unlink()
-                    return None
-            elif path.exists():  # chosen by another metric, or the user's file: not comparable
-                keep_as_earlier(path)
+            if earlier is None or score.metric not in earlier.metrics:
+                if path.exists():  # chosen by another metric, or the user's file: not comparable
+                    keep_as_earlier(path)
+                earlier = None
+            if not score.has_direction:
+                is_changed = _keep_extremes(path, partial, score, earlier, training_loss)
+                return read_score(path) if is_changed else None
+            if earlier is not None and not score.beats(earlier.metrics[score.metric]):
+                partial.unlink()
+                return None
     except OSError as error:
         raise CheckpointError(
             f"The best weights could not be written to {path}: {error.strerror or error}. "
             "The earlier ones are kept. Check the disk."
         ) from error
     return score
+
+
+def _keep_extremes(
+    path: Path, new: Path, score: BestScore, earlier: BestScore | None, training_loss: float | None
+) -> bool:
+    """Keep the weights with the lowest and the highest value, and return whether `path` changed.
+
+    `path` gets the extreme towards which the metric moves as the loss falls.
+    """
+    opposite = _opposite(path)
+    scores = {}  # Of equal values, the first one stays.
+    course: list[tuple[float, float | None]] = []
+    if earlier is not None:
+        scores[path] = earlier.metrics[score.metric]
+        course = _read_course(path) if earlier.metric == score.metric else []
+        if course and (other := read_score(opposite)) and other.metric == score.metric:
+            scores[opposite] = other.value
+        course = course or [(scores[path], loss_beside(earlier.metrics, score.metric))]
+    scores[new] = score.value
+    loss = loss_beside(score.metrics, score.metric)
+    course.append((score.value, training_loss if loss is None else loss))
+    with atomic_write(opposite.with_suffix(".json")) as partial:
+        partial.write_text(json.dumps(course), "utf-8")
+    lowest = min(scores, key=scores.__getitem__)
+    highest = max(scores, key=scores.__getitem__)
+    best, worst = (lowest, highest) if falls_with_loss(course) else (highest, lowest)
+    if opposite not in scores:
+        opposite.unlink(missing_ok=True)
+    if best == opposite:
+        spare = new.with_name(f".opposite{new.name}")
+        replace_file(opposite, spare)
+        best = spare
+    if worst == new != best:
+        replace_file(new, opposite)
+    elif worst == path != best:  # A server may be reading `path`, so it must never be missing.
+        with atomic_write(opposite) as partial:
+            shutil.copyfile(path, partial)
+    if best != path:
+        replace_file(best, path)
+    new.unlink(missing_ok=True)
+    return best != path
+
+
+def _opposite(path: Path) -> Path:
+    return path.with_name(f"opposite-{path.name}")
+
+
+def _read_course(path: Path) -> list[tuple[float, float | None]]:
+    with suppress(OSError, ValueError, TypeError):
+        stored = json.loads(_opposite(path).with_suffix(".json").read_bytes())
+        return [(value, loss) for value, loss in stored]
+    return []
 
 
 def keep_as_earlier(path: Path) -> Path:
@@ -171,4 +245,5 @@ def event_fields(path: Path, score: BestScore) -> dict[str, Any]:
         "value": score.value,
         "step": score.num_steps,
         "epochs": score.num_epochs,
+        **({} if score.has_direction else {"extreme": score.mode_word}),
     }

@@ -113,9 +113,9 @@ class CheckpointWriter:
                 finished.append(future.result())
         return finished
 
-    def add_best(self, name: str, data: FileData) -> None:
+    def add_best(self, name: str, data: FileData, training_loss: float | None = None) -> None:
         """Queue a file of best weights, which is kept only if it is better."""
-        self._pending_best.append(self._submit(self._write_best, name, data))
+        self._pending_best.append(self._submit(self._write_best, name, data, training_loss))
 
     def take_best_events(self, wait: bool = False) -> list[events.Record]:
         """Return an event for each file of best weights that was written or failed."""
@@ -138,9 +138,9 @@ class CheckpointWriter:
             self._thread.shutdown(wait=False)
             raise
 
-    def _write_best(self, name: str, data: FileData) -> list[events.Record]:
+    def _write_best(self, name: str, data: FileData, loss: float | None) -> list[events.Record]:
         try:
-            score = best_weights.keep_if_better(self._run_folder, name, data)
+            score = best_weights.keep_if_better(self._run_folder, name, data, loss)
         except CheckpointError as failure:
             if _is_from_full_disk(failure):
                 self._unwritten_best = self._unwritten_best | {name: data}

@@ -23,7 +23,7 @@ OWN_FILES = re.compile(
     r"|[\w-]+\.guest\.key|([\w-]+\.)?privacy\.json|machines\.json|\.server\.json"
     r"|final\.safetensors|tracker-\w+\.(json|partial|log(\.1)?)|events\.out\.tfevents\..+"
     r"|(terms|scoring)\.json|invited|\.backup|\.queued|\.save|\.stop|events\.index(\.[0-9a-f]{8})?"
-    r"|\..+\.[0-9a-f]{8}\.partial"
+    r"|opposite-best(-.+)?\.(safetensors|json)|\..+\.[0-9a-f]{8}\.partial"
 )
 
 
@@ -44,15 +44,6 @@ def find_run(run: str, runs: Path, is_suggested: Callable[[Path], bool] = bool) 
 def is_run(run: str, runs: Path) -> bool:
     """Return whether a name or path refers to a run."""
     return bool(_folders_of(run, runs))
-
-
-def newer_run(name: str, runs: Path) -> str:
-    """Return the newest run with weights that was numbered because this name was taken, or ""."""
-    if Path(name).name != name or _folders_of(name, runs) != [runs / name]:  # A path is exact.
-        return ""
-    numbered = re.compile(re.escape(name) + r"-(\d+)")
-    matches = (numbered.fullmatch(latest.parent.name) for latest in runs.glob("*/latest"))
-    return max((m[0] for m in matches if m), key=lambda each: (len(each), each), default="")
 
 
 def _folders_of(run: str, runs: Path) -> list[Path]:

@@ -291,6 +291,8 @@ def describe_best(best: Event) -> str:
     metric = text_of(best, "metric")
     value = number_of(best, "value")
     score = f"{shown_name(metric)} {format_number(value and shown_value(metric, value))}"
+    if extreme := text_of(best, "extreme"):
+        score += f" (its course shows that the {extreme} is best)"
     step = number_of(best, "step")
     return score if step is None else f"{score} at step {format_number(step)}"
 

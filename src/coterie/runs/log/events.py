@@ -447,6 +447,8 @@ class Best(Record, kind="best"):
     """The number of epochs that the weights were trained for."""
     steps: int = OPTIONAL
     """The number of optimizer steps of a tracked script."""
+    extreme: str = OPTIONAL
+    """`lowest` or `highest`, if the metric's course beside the loss has shown its direction."""
 
 
 class Block(Record, kind="block"):

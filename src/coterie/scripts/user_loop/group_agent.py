@@ -23,7 +23,7 @@ from coterie.agents.runtime.best_sender import BestSender
 from coterie.agents.runtime.executor import run_effects
 from coterie.agents.runtime.file_sender import FileSender
 from coterie.agents.runtime.raised_error import AgentFailed
-from coterie.config.best_metric import BestMetric, best_metric_of, highest_loss_warning
+from coterie.config.best_metric import BestMetric, best_metric_of
 from coterie.config.job import Job
 from coterie.config.trackers import tracker_names
 from coterie.errors import CoterieError, JobError, TrainingError, quoted
@@ -508,8 +508,6 @@ class GroupAgent(ScriptAgent):
         if self._loop is not None and self._worker is not None:
             worker = self._worker
             counts = worker.committed_round, worker.learner.num_steps, self._loop.num_epochs
-        if warning := highest_loss_warning(self._context.job.best, [*metrics]):
-            self.warn(warning)
         self._scores.report(model, metrics, counts)
 
     def _track(self, trackers: str | Sequence[str]) -> None:

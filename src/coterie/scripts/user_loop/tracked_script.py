@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from coterie.config.best_metric import best_metric_of, highest_loss_warning
+from coterie.config.best_metric import best_metric_of
 from coterie.config.run_names import script_run_name
 from coterie.errors import quoted
 from coterie.machine.files.atomic_file import atomic_write
@@ -22,7 +22,6 @@ from coterie.runs.folder.find_run import reserve_folder
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
-from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.tracker_processes import TrackerProcesses
 from coterie.scripts.user_loop.steps.multi_optimizer import optimizers_of
@@ -43,6 +42,7 @@ class SingleScores:
         self._folder: Path | None = None  # created at the first score
         self._run: RunRecorder | None = None  # while the run is open
         self._num_scores = 0
+        self._direction_text = ""
 
     def report(self, model: nn.Module, metrics: Mapping[str, float]) -> None:
         """Log the metrics, and write the weights if they are the best so far."""
@@ -50,14 +50,20 @@ class SingleScores:
         path = run.folder / BEST_FILE
         if not self._num_scores:
             print(f"The best weights are kept in {path}", file=sys.stderr, flush=True)
-            if warning := highest_loss_warning(None, [*metrics]):
-                print(f"{WARNING_PREFIX}{warning}", file=sys.stderr, flush=True)
         self._num_scores += 1
         score = BestScore.of(metrics, best_metric_of(None, [*metrics]), 0, self._num_scores)
         self._log(run, events.Scores(metrics=metrics, member="alone", round=self._num_scores))
         data = copy_parts(tensor_parts(model.state_dict(), score.to_metadata()))
-        if math.isfinite(score.value) and keep_if_better(run.folder, BEST_FILE, data):
-            self._log(run, events.Best(**event_fields(path, score)))
+        if math.isfinite(score.value) and (kept := keep_if_better(run.folder, BEST_FILE, data)):
+            self._log(run, events.Best(**event_fields(path, kept)))
+            if not kept.has_direction and self._num_scores > 1:
+                self._say_direction(kept)
+
+    def _say_direction(self, kept: BestScore) -> None:
+        text = f"The best weights are those with the {kept.mode_word} `{kept.metric}`."
+        if text != self._direction_text:
+            print(text, file=sys.stderr, flush=True)
+        self._direction_text = text
 
     def _open(self, start: events.Run, trackers: Sequence[str] = ()) -> RunRecorder:
         """Start the run, or continue it if a later call of `prepare` has ended it."""

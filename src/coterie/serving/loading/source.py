@@ -20,6 +20,7 @@ from coterie.llm.gguf.cache import converted_folder
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
 from coterie.runs.checkpoints.stored_weights import newest_version as newest_run_version
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, find_run, is_run
+from coterie.runs.folder.newest_run import names_run, take_newest_run
 from coterie.runs.signature import Signature, read_signature
 from coterie.serving.serving_log import is_serving_log
 
@@ -57,12 +58,18 @@ class Source:
         if (folder := cls(path, path.resolve().name)).is_huggingface:
             return folder
         run, _, task = str(source).rpartition("/")
-        if run and is_run(run, Path(runs)) and not is_run(str(source), Path(runs)):
-            return cls._of_run(find_run(run, Path(runs)), task)
+        if run and names_run(run, Path(runs)) and not is_run(str(source), Path(runs)):
+            return cls._of_name(run, Path(runs), task)
         is_local = run in (Path(runs).name, DEFAULT_RUNS_FOLDER.name) or Path(runs, run).exists()
         if is_hub_name(str(source)) and not is_local:
             return cls._of_hub(str(source))
-        return cls._of_run(find_run(str(source), Path(runs), lambda f: not is_serving_log(f)), "")
+        return cls._of_name(str(source), Path(runs), "")
+
+    @classmethod
+    def _of_name(cls, run: str, runs: Path, learner: str) -> Source:
+        if folder := take_newest_run(run, runs):  # Clients and output files keep the job's name.
+            return cls._of_run(folder, learner, run)
+        return cls._of_run(find_run(run, runs, lambda each: not is_serving_log(each)), learner)
 
     @classmethod
     def _of_hub(cls, name: str) -> Source:
@@ -79,14 +86,14 @@ class Source:
         return found
 
     @classmethod
-    def _of_run(cls, folder: Path, learner: str) -> Source:
+    def _of_run(cls, folder: Path, learner: str, name: str = "") -> Source:
         if is_serving_log(folder):
             raise JobError(
                 f"{folder} is the log of a server, and has no weights. Name the run that was "
                 "served."
             )
         job = load_run_job(folder) if (folder / "job.yaml").is_file() else None
-        name = folder.resolve().name
+        name = name or folder.resolve().name
         spec = job.task if job is not None else None
         students: Mapping[str, str] = spec.students if isinstance(spec, SeparateSpec) else {}
         if learner not in students and not (not learner and len(students) < 2):
