@@ -32,6 +32,7 @@ def start(harness, barriers, strategy="auto"):
         ({}, ""),
         ({"obstacle": "it skips batches"}, "because it skips batches."),
         ({"is_complete": False}, "the first epoch"),
+        ({"is_hand_written": True}, "loss_reduction=mean"),
         ({"last_step": 500}, "at least 800 steps"),
         ({"interval_steps": (20,)}, "every 20 steps"),
     ],
@@ -65,6 +66,12 @@ def test_nothing_is_leased_while_a_script_waits_for_a_barrier(harness):
     h.run_until(lambda: h.run.progress.queues.num_waiting)
     h.send(h.names[1], ScriptBarriers(**LONG, position=(1, False), is_waiting=True))
     assert max_leased_steps(h.run) == 0
+
+
+def test_a_hand_written_loop_trains_one_whole_batch_in_each_step(harness):
+    h = start(harness, LONG | {"is_hand_written": True}, TIMED)
+    h.run_until(lambda: h.run.progress.queues.num_waiting)
+    assert set(h.run.progress.queues.shares.values()) == {h.run.job.batch}
 
 
 def test_auto_gives_no_agent_a_larger_batch_than_the_scripts_own(harness):

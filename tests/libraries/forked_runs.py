@@ -57,11 +57,7 @@ class Runs:
             finished, is_refused = pool.submit(self.desk.finish, up), False
             while wait([finished], timeout=0.2).not_done:
                 have_left = not any(process.is_alive() for process in processes.values())
-                if (
-                    have_left
-                    and not is_refused
-                    and {"offence", "error"} & {e["kind"] for e in self.events()}
-                ):
+                if have_left and not is_refused and self._has_refused():
                     is_refused = True
                     up.send_signal(signal.SIGINT)  # the run would wait for other agents
                 for name, process in processes.items():
@@ -71,6 +67,11 @@ class Runs:
             process.kill()
             process.join()
         return finished.result()
+
+    def _has_refused(self) -> bool:
+        """Return whether the run has reported an error, and has not restarted since."""
+        kinds = [e["kind"] for e in self.events() if e["kind"] in ("run", "offence", "error")]
+        return kinds[-1:] not in ([], ["run"])
 
     def events(self) -> list[dict[str, Any]]:
         logs = [*self.desk.runs.glob("*/events.jsonl")]  # a refused run leaves no folder

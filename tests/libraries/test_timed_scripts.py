@@ -43,10 +43,6 @@ def train(runs: Runs, options: dict[str, Any], *flags: str, **group: int) -> Non
     evaluated = rows(runs.shared, "evaluated")
     (saved,), (plain,) = rows(runs.shared, "saved")[-1:], rows(runs.plain, "saved")
     assert saved["loss"] == pytest.approx(plain["loss"], rel=0.25)
-    # After a `break`, the measured speeds decide whether `auto` takes local steps in fixed rounds.
-    may_end_within_round = "max_steps" in options and "Every" in last_strategy(runs)
-    if may_end_within_round and "between two synchronisations" in str(runs.events()):
-        return
     assert saved["loss"] == pytest.approx(evaluated[-1]["loss"], rel=1e-5)
     checkpoints = runs.desk.runs.glob("*/checkpoints/*/model.safetensors")
     delivered = load_file(max(checkpoints, key=lambda path: path.stat().st_mtime))
@@ -132,7 +128,6 @@ def test_a_loop_evaluates_saves_and_breaks_within_an_epoch(runs: Runs, own_loss:
     batches = {size for each in blocks for size in each["shares"].values()}
     # An agent that seems slower gets a smaller batch, which can reach beyond the `break`.
     assert (shared - plain).total() + (plain - shared).total() <= (0 if batches == {8} else 8)
-    assert "The script left" not in str(runs.events())
 
 
 @pytest.mark.parametrize("own_loss", [False, True])

@@ -129,8 +129,7 @@ def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[in
     options = {**EVALUATED, "max_steps": 7, "kills": kills}
     assert runs.together(TRAINER, options, "--strategy", "local-sgd(2)").code == 0
     assert json.loads((runs.shared / "trainer_state.json").read_text())["global_step"] == 7
-    assert "left its loop" not in str(runs.events())
-    assert ("are not trained" in str(runs.events())) == bool(kills)
+    assert ("The run continues from" in str(runs.events())) == bool(kills)
 
 
 @pytest.mark.parametrize(

@@ -291,6 +291,7 @@ def handle_raised(run: Run, name: str, raised: messages.CodeRaised) -> None:
     if run.final_failure:
         _handle_raised_while_ending(run, name, raised)
         return
+    run.progress.has_script_raised = True
     raised_by: tuple[str, ...] = (name,)
     is_certain = False
     if not run.is_remote(name):  # a remote agent must not be able to end the run

@@ -15,6 +15,7 @@ from coterie.config.hidden_secrets import hide_url_secrets
 from coterie.coordinator.decisions.script_steps import may_leave_timed
 from coterie.coordinator.main_process import release_output, resting_agents
 from coterie.coordinator.rounds.frozen_weights import send_files
+from coterie.coordinator.rounds.local_steps import OBSTACLE_KEY, rule_out_local_steps
 from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint
 from coterie.coordinator.rounds.script_shares import note_barriers, note_division
 from coterie.coordinator.state.run_state import Run
@@ -28,6 +29,7 @@ from coterie.transport.control.script_barriers import ScriptBarriers
 
 _MEAN_LOSS_KEY = re.compile(messages.StepLoss.MEAN_KEY + r" (\d{1,18}) (\d{1,18})")
 _PARTS_KEY = "whole parts"
+USED_WEIGHTS = "the script evaluates, saves or ends within an epoch"
 MAX_NOTES = 10
 ScriptMessage = (
     messages.UserEpochStarted
@@ -38,6 +40,7 @@ ScriptMessage = (
     | messages.IndexMiscounted
     | messages.MovePrepared
     | messages.BatchDivision
+    | messages.WeightsUsed
     | ScriptBarriers
     | SharedValue
     | ScriptEndedEarly
@@ -57,6 +60,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _restart_scripts(run, message)
         case messages.BatchDivision():
             note_division(run, message)
+        case messages.WeightsUsed() if run.job.script is not None:
+            _handle_used_weights(run, message)
         case ScriptBarriers():
             note_barriers(run, name, message)
         case messages.EpochOrder():
@@ -157,12 +162,24 @@ def _restart_scripts(run: Run, division: messages.BatchDivision) -> None:
     fall_back_to_checkpoint(run, f"{division.restart_reason} All scripts restart to stay exact.")
 
 
+def _handle_used_weights(run: Run, message: messages.WeightsUsed) -> None:
+    """End local steps, and restart the scripts if one has ended because it lacked the weights."""
+    rule_out_local_steps(run, USED_WEIGHTS)
+    if message.needs_restart and not run.is_done:
+        run.is_restart_planned = True
+        fall_back_to_checkpoint(
+            run, f"All scripts restart without local steps, because {USED_WEIGHTS}"
+        )
+
+
 def restore_division(run: Run, past_events: Iterable[Mapping[str, Any]]) -> None:
     """Adopt the division and the output folders that were agreed under an earlier coordinator."""
     for event in (each for each in past_events if each["kind"] == "agreed"):
         if event["key"] == _PARTS_KEY:
             division = messages.BatchDivision(cuts="never", num_parts=int(event["value"]))
             run.progress.batch_division = run.progress.restored_division = division
+        if event["key"] == OBSTACLE_KEY:
+            run.progress.local_obstacle = event["value"]
         if run.job.is_queued_script and event["key"].startswith((SharedValue.SET_UP, "logger ")):
             run.progress.shared_values[event["key"]] = event["value"]
 

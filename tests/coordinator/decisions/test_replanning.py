@@ -25,6 +25,7 @@ from coterie.sync import recipes
 from coterie.transport.control import messages
 from coterie.types import Layout
 from coterie.world import Device, Link, World
+from tests.support.coordinator_harness import SCRIPT_JOB
 from tests.support.refusals import refusal
 
 LAYOUT = Layout(("w",), ((1_000, 1_000),))
@@ -209,7 +210,8 @@ KERAS = {"counts_steps": True, "needs_common_steps": True}
 
 
 def test_a_keras_script_gets_no_local_steps(harness):
-    h = harness(2, strategy="auto")
+    h = harness(2, **SCRIPT_JOB | {"strategy": "auto"})
+    h.num_script_epochs = 1
     for name in "ab":
         h.send_hello(name)
         h.send(name, h.task_ready().model_copy(update=KERAS))

@@ -287,12 +287,21 @@ def _take_local_steps(member: GroupMember, work: RoundWork) -> EffectGenerator[T
     work.loss_sum = yield from _run_steps(member, work, work.batches[:num_overlapping], scales)
     if not (yield from _finish_previous_sync(member, work.round)):
         return Outcome.RESTART
-    if not work.batches:
+    work.loss_sum += yield from _run_steps(member, work, work.batches[num_overlapping:], scales)
+    for _ in range(_num_idle_steps(member, work)):
         with suppress(StepSkipped):
             yield from _take_idle_step(member, work)
-    work.loss_sum += yield from _run_steps(member, work, work.batches[num_overlapping:], scales)
     member.learner.release_gradients()
     return member.learner.vector()
+
+
+def _num_idle_steps(member: GroupMember, work: RoundWork) -> int:
+    """Return in how many steps of a round a script has no samples, as of an epoch's last batch."""
+    setup = member.learner.setup
+    has_grid = setup.user_loop is not None and setup.user_loop.round_plan is not None
+    if setup.count_round is not None or not has_grid:  # A framework passes over such steps itself.
+        return 0 if work.batches else 1
+    return max(work.shares.num_steps.values()) - len(work.batches)
 
 
 def _run_steps(

@@ -26,9 +26,15 @@ from coterie.coordinator.decisions.preferences import (
     refine_first_decision,
 )
 from coterie.coordinator.decisions.script_steps import known_script_steps
+from coterie.coordinator.decisions.script_strategies import (
+    has_own_loop,
+    suits_loop,
+    with_script_reasons,
+)
 from coterie.coordinator.decisions.timed_support import (
     allows_timed,
     kept_strategy,
+    queue_batches,
     suits_script,
     timed_refusal,
     with_fixed_rounds_reason,
@@ -83,7 +89,10 @@ def decide_plan(run: Run, cause: str) -> None:
     if unsafe := unsafe_guesses(run, decision):
         withdraw_guesses(run, unsafe)
         decision = _make_decision(run, plannable_world(run), cause)
-    decision = with_fixed_rounds_reason(run, add_owners(run, decision))
+    decision = with_fixed_rounds_reason(run, with_script_reasons(run, add_owners(run, decision)))
+    if parse(decision.chosen.strategy).is_timed:
+        shares = dict(queue_batches(run, decision.chosen.shares))
+        decision = replace(decision, chosen=replace(decision.chosen, shares=shares))
     if run.shares_rollouts and len(decision.chosen.shares) > 1:  # Their samples count in full.
         decision = replace(decision, chosen=replace(decision.chosen, efficiency=1.0))
         if cause == FIRST_CAUSE:
@@ -102,7 +111,7 @@ def _announce_quality(run: Run, option: Option) -> None:
     """Say if `auto` expects a clearly higher loss than one machine's, or than it has announced."""
     planning = run.planning
     is_known = option.efficiency > RENEWED_NOTICE_RATIO * planning.announced_efficiency
-    if planning.requested_strategy or is_known or _optimizer_needs(run)[0]:
+    if planning.requested_strategy or is_known or run.job.script or _optimizer_needs(run)[0]:
         return
     if text := quality_notice(option.efficiency):
         planning.announced_efficiency = option.efficiency
@@ -134,7 +143,8 @@ def announce_approximation(run: Run, strategy: Strategy, num_members: int) -> No
     text = approximation_notice(strategy, num_members)
     if text and not _optimizer_needs(run)[0]:  # such an optimizer leaves no choice
         planning.is_approximate = True
-        run.outbox.log(events.Approximate(text=text))
+        if run.job.script is None:  # A script's plan says it among its reasons.
+            run.outbox.log(events.Approximate(text=text))
 
 
 def withdraw_unsafe_guesses(run: Run, names: Sequence[str]) -> bool:
@@ -161,6 +171,8 @@ def _make_decision(run: Run, world: World, cause: str) -> Decision:
     kept = kept_strategy(run)
     is_exact = run.job.exact or planning.is_unstable
     if planning.is_timed and not kept and (is_exact or timed_refusal(run)):
+        current = None
+    if current and not (requested or kept) and has_own_loop(run) and not suits_loop(run, current):
         current = None
     if kept and requested and not requested.is_timed:
         requested = kept
@@ -263,9 +275,9 @@ def usable_strategies(run: Run) -> Sequence[Strategy] | None:
     rate cannot correct the early overshoot of outer momentum.
     """
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
-    if _counts_steps(run):
+    if has_own_loop(run):
         candidates = candidate_strategies(_allowed_world(run))
-        equal = (each for each in candidates if has_equal_steps(each) and suits_script(run, each))
+        equal = (each for each in candidates if suits_loop(run, each) and suits_script(run, each))
         return [each for each in equal if each.has_common_steps or not _needs_common_steps(run)]
     if not (needs_local_steps or forbids_momentum):
         return None
@@ -453,7 +465,8 @@ def would_gain(run: Run, plan: Option) -> bool:
     current = predict(group, layout, strategy, plan.shares)
     is_same_group = (best.strategy, best.shares.keys()) == (current.strategy, plan.shares.keys())
     if is_same_group and strategy.is_timed:  # Wrong batch sizes hardly show in its speed.
-        ratios = [best.shares[name] / share for name, share in plan.shares.items()]
+        batches = queue_batches(run, best.shares)
+        ratios = [batches[name] / share for name, share in plan.shares.items()]
         if max(ratios) > MAX_BATCH_ERROR * min(ratios):
             return True
     noise = max_step_time_noise(run.membership)

@@ -51,9 +51,11 @@ def late_obstacle(run: Run) -> str:
 
 
 def requests_fixed_rounds(run: Run) -> bool:
-    """Return whether the job's settings rule out timed rounds."""
+    """Return whether the job's settings or an earlier restart rule out timed rounds."""
     requested = run.planning.requested_strategy
-    return run.job.exact or (requested is not None and not requested.is_timed)
+    if requested is not None:
+        return not requested.is_timed
+    return run.job.exact or bool(run.progress.local_obstacle)
 
 
 def may_leave_timed(run: Run) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import replace
 
 from coterie.config.support import unsupported
@@ -90,7 +91,17 @@ def suits_script(run: Run, strategy: Strategy) -> bool:
     barriers = script_barriers(run) if strategy.is_timed else None
     if barriers is None or strategy.own_batch == run.job.batch:
         return True
-    return barriers.can_repeat and strategy.own_batch < run.job.batch
+    return not barriers.is_hand_written and strategy.own_batch < run.job.batch
+
+
+def queue_batches(run: Run, shares: Mapping[str, int]) -> Mapping[str, int]:
+    """Return the agents' batch sizes in timed rounds.
+
+    A hand-written loop trains one batch in each of its steps. With smaller batches, an agent that
+    makes up for a slow one would need more steps than the loop has.
+    """
+    barriers = script_barriers(run)
+    return dict.fromkeys(shares, run.job.batch) if barriers and barriers.is_hand_written else shares
 
 
 def with_fixed_rounds_reason(run: Run, decision: Decision) -> Decision:
@@ -123,6 +134,11 @@ def _fixed_rounds_cause(run: Run) -> str:
         return ""
     if obstacle := _script_obstacle(run, barriers):
         return obstacle
+    if barriers.is_hand_written and run.job.loss_reduction not in ("mean", "sum"):
+        return (
+            "the loop would not see whole batches. To allow that, declare the reduction of its "
+            "loss, as with --set loss_reduction=mean"
+        )
     if not barriers.is_complete:
         return "the first epoch has yet to show when the script evaluates and saves"
     if known_script_steps(run) < MIN_LONG_RUN_STEPS:

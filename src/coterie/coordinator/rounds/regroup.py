@@ -20,6 +20,7 @@ from coterie.coordinator.main_process import follow_group, resting_agents
 from coterie.coordinator.plaintext import warn_of_nccl
 from coterie.coordinator.rounds.evaluate_and_save import continue_from_copy
 from coterie.coordinator.rounds.frozen_weights import fetch_frozen_nearby
+from coterie.coordinator.rounds.local_steps import has_lost_local_steps, rule_out_local_steps
 from coterie.coordinator.rounds.schedule import drain_rounds, reissue_async_rounds
 from coterie.coordinator.rounds.survey_links import survey_group_again
 from coterie.coordinator.rounds.timed_rounds import (
@@ -229,12 +230,20 @@ def recover_group(run: Run) -> Steps:
         if is_takeover or ack.round < ledger.committed:  # The queues lack the undone samples.
             close_queues(run, run.progress.queues.by_agent)
         ledger.roll_back(ack.round, ack.last_valid_round, membership.group.members)
+        if has_lost_local_steps(run):
+            _repeat_local_steps(run)
         follow_new_group(run)
     log_ledger(run)
     reason = _take_abort_reason(membership, old_members - membership.members.keys())
     if run.simulator and run.reached_limit() and old_members == set(survivors) and ledger.is_idle:
         return  # Only the last rollout was given up.
     yield from replan(run, reason)
+
+
+def _repeat_local_steps(run: Run) -> NoReturn:
+    if run.progress.has_script_raised:  # Common steps show whether all agents raise the exception.
+        rule_out_local_steps(run, "the script has raised an exception during local steps")
+    fall_back_to_checkpoint(run, "An agent was lost with local steps that the scripts have counted")
 
 
 def _usual_round_s(run: Run) -> float:

@@ -18,6 +18,11 @@ from coterie.coordinator.rounds.compare_weights import (
     send_realignment,
 )
 from coterie.coordinator.rounds.kept_samples import KeptPlan, deal_block, plan_kept_samples
+from coterie.coordinator.rounds.local_steps import (
+    NUM_SINGLE_ROUNDS,
+    needs_single_steps,
+    steps_until_barrier,
+)
 from coterie.coordinator.rounds.script_shares import script_shares
 from coterie.coordinator.state.agents import STUCK_ROUNDS
 from coterie.coordinator.state.run_report import log_ledger
@@ -78,6 +83,8 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     elif not leased.grid:
         leased = balance_block(run, leased)
     membership.has_equal_optimizers &= not strategy.has_local_steps
+    if strategy.has_local_steps:
+        run.progress.num_local_rounds += ledger.next_round - first_round
     run.progress.issued_strategy = repr(strategy)
     announce_approximation(run, strategy, len(membership.group.members))
     is_checked = is_check_due(run)
@@ -163,6 +170,8 @@ def _block_size(run: Run) -> tuple[int, int]:
         measured_s = run.measurements.throughput.median_round_s()
         most = math.ceil(MAX_BLOCK_OVERRUN * block_s / measured_s) if measured_s else UNTIMED_ROUNDS
         num_rounds = min(num_rounds, most)
+    if needs_single_steps(run):
+        num_rounds, num_steps = NUM_SINGLE_ROUNDS, 1
     num_issued = run.progress.ledger.num_issued_steps
     role = run.progress.main_role
     limit = min(run.job.until.get("steps", math.inf), role.trial_end_step)
@@ -172,7 +181,7 @@ def _block_size(run: Run) -> tuple[int, int]:
     stated = (each.ready.max_steps for each in run.membership.members.values() if each.ready)
     if (last_step := max(stated, default=0)) > num_issued:
         limit = min(limit, last_step)
-    steps_left = limit - num_issued
+    steps_left = min(limit - num_issued, steps_until_barrier(run))
     if steps_left >= num_rounds * num_steps:
         return num_rounds, num_steps
     steps_left = math.ceil(steps_left)

@@ -52,6 +52,7 @@ class BaseRun:
         self.is_terminated = False  # whether SIGTERM has stopped it, and not Ctrl-C or a request
         self.is_save_requested = False  # separate tasks ignore this, as they are saved continually
         self.failure = self.failure_traceback = ""  # a traceback is kept only for the user's code
+        self.is_restart_planned = False  # whether the scripts restart although nothing has failed
         self.is_model_lost = False  # no living agent holds the trained model
         self.has_agent_left = False  # whether the last agent that went had asked to leave
         self.trained = TrainedTime()
@@ -167,7 +168,7 @@ class BaseRun:
         """End the run at once. Earlier checkpoints are kept."""
         if not self.failure and not self.is_done:
             self.failure = reason
-            if not self.is_parked:
+            if not (self.is_parked or self.is_restart_planned):
                 self.outbox.log(events.Error(text=reason))
             self.send_to_all(Stop(reason=reason, at_once=True, should_rejoin=self.is_model_lost))
             self.is_done = True

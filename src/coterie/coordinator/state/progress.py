@@ -82,6 +82,9 @@ class TrainingProgress:
         self.passed_barrier = -1  # the step at which they last met under timed rounds
         self.batch_division: BatchDivision | None = None  # once a script has reported it
         self.restored_division: BatchDivision | None = None  # for which the scripts have restarted
+        self.local_obstacle = ""  # what the scripts have done that rules out local steps
+        self.num_local_rounds = 0  # that this coordinator has issued
+        self.has_script_raised = False
         self.script_shares: dict[str, int] = {}  # of the newest block
         self.announced_shares: dict[str, int] = {}  # where they differ from the plan's
         self.busy_until_s = 0.0  # the expected end of the issued rounds, if agents keep samples

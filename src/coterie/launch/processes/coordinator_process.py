@@ -476,7 +476,11 @@ class CoordinatorProcess:
         in_pool = self.job.agents.in_pool
         if run.is_model_lost and (run.has_begun or in_pool) and not run.stop_reason:
             origin = saved.name if saved else "its start"
-            recorder.warn(f"{run.failure.removesuffix('.')}. The run continues from {origin}.")
+            text = f"{run.failure.removesuffix('.')}. The run continues from {origin}."
+            if run.is_restart_planned:
+                recorder.log(events.Note(text=text))
+            else:
+                recorder.warn(text)
             self._will_restart = True
             return EXIT_PARKED if run.is_parked else EXIT_MODEL_LOST
         if run.is_model_lost and in_pool and run.stop_reason == INTERRUPTED:

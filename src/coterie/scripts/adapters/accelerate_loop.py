@@ -123,7 +123,7 @@ class AccelerateLoop(AcceleratedTraining):
             while group := self._next_group():
                 yield from self._give(loader, self.steps.divide(group))
             loader.iteration += 1
-            self.me.update_barriers(is_complete=True, can_repeat=self.steps.can_repeat)
+            self.me.update_barriers(is_complete=True)
         except GeneratorExit:
             self._has_left_epoch = True
             # Within a step, the cause may be an exception, which the worker must receive instead.
@@ -249,7 +249,7 @@ class AccelerateLoop(AcceleratedTraining):
         accumulate = self.accelerator.gradient_accumulation_steps
         self.join(model, optimizer, batches, accumulate, first_step)
         self.steps.stateful += find_schedulers([optimizer, unwrap_optimizer(optimizer)])
-        self.me.update_barriers(is_complete=False)
+        self.me.update_barriers(is_complete=False, is_hand_written=True)
         if self.steps.has_batch_norm:
             self.me.update_barriers(obstacle=BATCH_NORM_OBSTACLE)
         self._model_loss = ModelLoss(model)

@@ -23,11 +23,6 @@ from coterie.scripts.user_loop.thread_handoff import EpochRequest, StepRequest
 from coterie.training.parameter_vector import named_parameters
 from coterie.training.user_loop import LoopEnded
 
-LOST_SAMPLES_WARNING = (
-    "An agent was lost between two synchronisations of local steps. The script has already counted "
-    "those steps, so that agent's samples of one round are not trained. Use --exact to avoid this."
-)
-
 
 class CountedLoop(ScriptLoop):
     """Tells which step the worker requests, and takes the gradient of that step."""
@@ -83,17 +78,9 @@ class CountedLoop(ScriptLoop):
         """Assign the framework's next steps to a round that begins."""
         self._abort = None
         shares = [replace(s, keeps_whole=self.keeps_whole) for s in round_shares(leases, agent)]
-        follows_barrier = self.round_steps.start == self.round_steps.stop
         self.round_steps = self.round_steps.followed_by(number, len(shares))
         steps = list(enumerate(shares, self.round_steps.start))
         self._unrequested = deque([step for step in steps if step[1].fraction] or steps[-1:])
-        # Only the samples that a lost agent has left behind form steps of another size.
-        whole_sizes = self.batch_size, self._epoch_size % self.batch_size
-        num_left = sum(lease.num_samples for lease in leases.values()) - self.batch_size * (
-            len(shares) - 1
-        )
-        if self.round_plan is not None and num_left not in whole_sizes and not follows_barrier:
-            self._warn(LOST_SAMPLES_WARNING)
 
     # -- called by the script ---------------------------------------------------------------------
 

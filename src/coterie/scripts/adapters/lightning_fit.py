@@ -202,6 +202,10 @@ class LightningFit:
         counts = trainer.estimated_stepping_batches, trainer.num_training_batches / accumulate
         total, per_epoch = (math.ceil(each) if 0 < each < math.inf else 0 for each in counts)
         self.me.script_steps = ScriptSteps(first=step, total=total, per_epoch=per_epoch)
+        self.me.max_steps = max(0, total - step)
+        validates = trainer.enable_validation and trainer.val_check_batch
+        if validates and trainer.val_check_batch < trainer.num_training_batches:
+            self.me.local_obstacle = "the script validates within an epoch"
         self.steps = SharedSteps(self.me, model, optimizer, batches, accumulate, step)
         # A queued script gets all its variables back, or a warning of its own.
         warn = None if self.is_queued else self.me.warn

@@ -50,9 +50,9 @@ AHEAD_ERROR = (
     "The script has reached step {own:,}, but the run continues from step {requested:,}. Resume "
     "either the run with --resume, or the script from its own checkpoint in a new run."
 )
-OTHER_STEPS_WARNING = (
-    "The script left timed rounds after {own:,} steps, but the agents had trained the samples of "
-    "{trained:,} steps. Use --exact to avoid this."
+OTHER_STEPS_ERROR = (
+    "The script leaves timed rounds after {own:,} steps, but the agents have trained the samples "
+    "of {trained:,} steps. Run it again with --resume and --strategy auto."
 )
 PLAIN_BACKWARD_ERROR = (
     "The script calls loss.backward() itself instead of leaving that to its framework, which "
@@ -311,7 +311,7 @@ class SharedSteps:
             return
         assert self._me.member is not None
         self.meet()
-        self._warn_of_other_steps()
+        self._check_trained_steps()
         # Loops that end by their own clocks still need the same keys for common decisions.
         self.number = max(self.number, self._me.member.barrier[0])
         self._met_at = self._position
@@ -321,13 +321,15 @@ class SharedSteps:
         barriers = self._me.barriers
         if barriers and not (barriers.needs_fixed_rounds or self.loop.is_over):
             self.meet()
-            self._warn_of_other_steps()
+            self._check_trained_steps()
             self._me.update_barriers(obstacle=barriers.obstacle or reason, needs_fixed_rounds=True)
 
-    def _warn_of_other_steps(self) -> None:
-        if self._may_meet() and self.is_first and abs(self.num_untrained) > 1:
-            trained = self.number - self.num_untrained
-            self._me.warn(OTHER_STEPS_WARNING.format(own=self.number, trained=trained))
+    def _check_trained_steps(self) -> None:
+        """Keep the script from continuing with the weights of another step than it has counted."""
+        if not (self._may_meet() and self.is_first and abs(self.num_untrained) > 1):
+            return
+        trained = self.number - self.num_untrained
+        self._me.common_weights.restart(OTHER_STEPS_ERROR.format(own=self.number, trained=trained))
 
     @property
     def num_untrained(self) -> int:

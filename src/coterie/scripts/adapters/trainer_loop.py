@@ -246,6 +246,7 @@ class TrainerLoop(AcceleratedTraining):
         schedules = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
         intervals = tuple(int(num) for kind, num in schedules if kind == "steps" and num > 0)
         self.me.update_barriers(interval_steps=intervals, last_step=int(state.max_steps))
+        self.me.is_read_planned = lambda: any(self.steps.number % num == 0 for num in intervals)
         if name := step_callback(self.trainer.callback_handler.callbacks):
             self.me.update_barriers(obstacle=f"the callback `{name}` may act in any step")
 

@@ -36,6 +36,7 @@ from coterie.scripts.user_loop.batches.batch_order import BatchOrder
 from coterie.scripts.user_loop.batches.data_fingerprint import take_fingerprint
 from coterie.scripts.user_loop.batches.prefetch import fetch_batch
 from coterie.scripts.user_loop.batches.shared_loader import SharedLoader
+from coterie.scripts.user_loop.common_weights import CommonWeights
 from coterie.scripts.user_loop.dry_run import setup_from_script
 from coterie.scripts.user_loop.loop import NO_STEP_ERROR, ScriptLoop
 from coterie.scripts.user_loop.losses.loss_check import CheckSettings, LossCheck
@@ -76,6 +77,7 @@ from coterie.scripts.user_loop.steps.whole_batch import (
     share_batch_norm,
 )
 from coterie.scripts.user_loop.thread_handoff import EndRequest, LoopRequest, StepRequest
+from coterie.scripts.user_loop.weight_watch import note_compiled_call
 from coterie.scripts.user_loop.wrappers import PreparedObjects, wrap_optimizers
 from coterie.scripts.write_watcher import current_watcher, unwatched
 from coterie.sync.parser import parse
@@ -100,11 +102,6 @@ from coterie.transport.control.messages import (
 from coterie.transport.control.rank_messages import Relaunch
 from coterie.transport.control.script_barriers import ScriptBarriers
 
-UNSHARED_STEPS_WARNING = (
-    "The script left its loop between two synchronisations of local steps, so agents ended with "
-    "different weights, and the checkpoint lacks their last steps. End the loop after an epoch, "
-    "use --set until.steps=N, or run with --exact."
-)
 ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
     "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
@@ -175,6 +172,8 @@ class GroupAgent(ScriptAgent):
     max_steps = 0  # after which the script ends, if an adapter knows that
     script_steps: ScriptSteps | None = None
     barriers: ScriptBarriers | None = None  # if its adapter can follow timed rounds
+    local_obstacle = ""  # why `auto` must not use local steps, if an adapter knows that
+    common_weights: CommonWeights  # once training has begun
     begins_job = False  # whether this agent runs the first set-up of a queued script
     trains_by_itself = False  # whether a queued script has begun a training that is not shared
 
@@ -205,6 +204,7 @@ class GroupAgent(ScriptAgent):
         self._first_name = "agent-0"  # prints for all before there is a membership
         self.loop_variables: Callable[[], dict[str, Any]] = dict  # that a framework keeps
         self.describe_loop: Callable[[], LoopStatus] = self._describe_own_loop
+        self.is_read_planned: Callable[[], bool] = lambda: False  # as a Trainer's evaluations are
         self.leave_loop: Callable[[], None] = lambda: None  # completes the steps of timed rounds
         # An adapter sets this if its refusals leave valid weights. It saves what the checkpoints
         # lack, and returns advice for the user.
@@ -542,22 +542,12 @@ class GroupAgent(ScriptAgent):
             if self._has_left_model_untrained():
                 raise TrainingError(NO_STEP_ERROR)
         self.leave_loop()
-        if self._has_unshared_steps():
-            self.warn(UNSHARED_STEPS_WARNING)
+        self.common_weights.check_end()
 
     def _has_left_model_untrained(self) -> bool:
         """Return whether the script read batches but ended before any optimizer step was taken."""
         assert self._worker is not None
         return self.has_had_batch() and not (self.has_run_ended or self._worker.learner.num_steps)
-
-    def _has_unshared_steps(self) -> bool:
-        """Return whether the script left its loop between two synchronisations of local steps."""
-        assert self._loop is not None
-        assert self._worker is not None
-        has_others = len(self._worker.membership.members) > 1
-        is_in_round = isinstance(self._loop.request, StepRequest) and self._loop.has_stepped
-        is_unshared = self.is_timed or not self._worker.has_global_params()
-        return has_others and is_in_round and is_unshared
 
     def has_begun(self) -> bool:
         return self._loop is not None and self._loop.has_begun
@@ -739,6 +729,7 @@ class GroupAgent(ScriptAgent):
         if share_batch_norm(loop.model, self._batch_part) and loop.order is not None:
             loop.order.has_coupled_samples = True
         self._carry_state(worker)
+        self._guard_weights(worker)
         self._first_values = {} if self.is_alone else summarize(self._state.variables())
         worker.prepare_move = self._prepare_move
         learner.warm_up([0])
@@ -749,6 +740,17 @@ class GroupAgent(ScriptAgent):
         if not isinstance(request, EndRequest):
             self._schedules.begin(request.data_epoch)
         return request
+
+    def _guard_weights(self, worker: Worker) -> None:
+        """Allow local steps only as long as the script trains with them and does nothing else."""
+        is_auto = self._context.job.strategy == "auto"
+        self.common_weights = CommonWeights(self.loop, worker, self._context.send, is_auto)
+        self.common_weights.is_planned = self.is_read_planned
+        if self.things and self.things.model is not self.things.uncompiled_model:
+            self.things.model.register_forward_pre_hook(note_compiled_call)
+        if self.loop.turns is not None:
+            self.local_obstacle = "the script has several optimizers"
+        cast(ScriptLearner, worker.learner).local_obstacle = self.local_obstacle
 
     def _carry_state(self, worker: Worker) -> None:
         """Make the script's state a part of the worker's, and resume both from any checkpoint."""

@@ -11,6 +11,8 @@ class ScriptLearner(ModelLearner):
     """Tells the script's barriers to every coordinator, including a restarted one."""
 
     barriers: ScriptBarriers | None = None
+    local_obstacle = ""
 
     def ready(self) -> TaskReady:
-        return super().ready().model_copy(update={"barriers": self.barriers})
+        stated = {"barriers": self.barriers, "local_obstacle": self.local_obstacle}
+        return super().ready().model_copy(update=stated)

@@ -63,6 +63,8 @@ class ThreadHandoff:
         self._answers: SimpleQueue[Any] = SimpleQueue()
         self.is_finished = False  # whether the worker has ended
         self.while_waiting: Callable[[Any], AbstractContextManager[object]] = nullcontext
+        self.before_answer: Callable[[], None] = lambda: None
+        self.after_answer: Callable[[LoopRequest], None] = lambda request: None
 
     def ask(self, request: LoopRequest) -> Any:
         """Send a request from the worker, and return the response or raise it if it is an error."""
@@ -91,6 +93,9 @@ class ThreadHandoff:
     def answer(self, answer: Any) -> LoopRequest:
         """Respond from the script's thread, and wait for the next request."""
         script_sigterm.hold_back()
+        self.before_answer()
         with self.while_waiting(answer):
             self._answers.put(answer)
-            return self._requests.get()
+            request = self._requests.get()
+        self.after_answer(request)
+        return request

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import NoReturn
 
 from coterie.scripts.interruption import Interruption
 from coterie.scripts.user_loop.thread_handoff import (
@@ -91,6 +92,11 @@ class WorkerRequests:
         if not self.is_over:
             send(UserLoopEnded())
         self._refuse_requests()
+
+    def abandon(self) -> NoReturn:
+        """Train no further, and end the script once the coordinator has released this agent."""
+        self._refuse_requests()
+        raise SystemExit
 
     def _refuse_requests(self) -> None:
         while not self.handoff.is_finished:

@@ -176,6 +176,7 @@ class TaskReady(WireMessage):
     needs_common_steps: bool = False  # whether the agents exchange values within each step
     division: BatchDivision | None = None  # of a script, before its first step
     barriers: ScriptBarriers | None = None  # of a script that can follow timed rounds
+    local_obstacle: str = ""  # why `auto` must not give a script local steps
     stable_shares: bool = False  # whether a user's loop needs the same rows of every batch
     fixed_rounds: Literal["", "hooks", "stream", "falling-rate"] = ""  # why it cannot use `Timed`
     has_gradient_hooks: bool = False  # of the user, on any parameter
@@ -459,6 +460,13 @@ class StepLoss(WireMessage):
     loss: float
     weight: float
     fraction: NonNegative  # of the step's samples
+
+
+class WeightsUsed(WireMessage):
+    """A script has evaluated, saved or ended within an epoch of local steps."""
+
+    kind: Literal["weights-used"] = "weights-used"
+    needs_restart: bool  # whether the weights were not the common ones, so that the script ended
 
 
 class DataWarning(WireMessage):
@@ -781,7 +789,7 @@ AgentMessage = Annotated[
     Hello | TaskReady | JobRefused | Heartbeat | StepProfile | HostReachability | LinkMeasurements
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
-    | IndexMiscounted | StepLoss | MovePrepared | ScriptBarriers
+    | IndexMiscounted | StepLoss | MovePrepared | ScriptBarriers | WeightsUsed
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
     | FileOffer | CodeRaised | EpochOrder | BatchDivision | ChunksHeld,
     _BY_KIND,

@@ -15,7 +15,7 @@ class ScriptBarriers(WireMessage):
     interval_steps: tuple[PositiveCount, ...] = ()  # between evaluations, and between checkpoints
     last_step: Count = 0  # if it is known
     is_complete: bool = True  # False until a whole epoch of a hand-written loop was observed
-    can_repeat: bool = True  # whether a step can be computed again without the script's loop
+    is_hand_written: bool = False  # whether the script's own code runs in every step
     obstacle: str = ""  # a clause that follows "because"
     needs_fixed_rounds: bool = False  # whether the obstacle also ends timed rounds that have begun
     position: tuple[Count, bool] = (0, False)  # the loop's step, and whether it has begun that step

@@ -21,6 +21,7 @@ from coterie.machine.dependencies.torch_internals import (
     write_count,
 )
 from coterie.scripts.user_loop.losses.autograd_graph import Node
+from coterie.scripts.user_loop.weight_watch import ignoring_reads
 
 TRAINER_COUNT = "num_items_in_batch"  # Trainer passes it to every model that accepts it
 
@@ -141,7 +142,7 @@ def leaving_no_trace(model: nn.Module) -> Iterator[None]:
     for module, name, buffer in buffers:
         setattr(module, name, buffer.clone())
     try:
-        with fork_random_state(), torch.enable_grad():
+        with fork_random_state(), torch.enable_grad(), ignoring_reads():
             yield
     finally:
         for module, name, buffer in buffers:

@@ -1,0 +1,44 @@
+"""Limits `auto` to the strategies under which a script sees what it would see alone."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from coterie.coordinator.state.run_state import Run
+from coterie.planner.candidates import has_equal_steps
+from coterie.planner.exact import approximation_notice, quality_notice
+from coterie.sync.parser import parse
+from coterie.sync.strategy import Strategy
+from coterie.world import Decision
+
+
+def has_own_loop(run: Run) -> bool:
+    """Return whether a script takes the steps, and Coterie divides their batches."""
+    ready = [each.ready for each in run.membership.members.values() if each.ready]
+    return run.job.script is not None and not any(each.needs_closure for each in ready)
+
+
+def local_steps_obstacle(run: Run) -> str:
+    """Return why `auto` must not use local steps, as a clause that follows "because", or ""."""
+    stated = (each.ready.local_obstacle for each in run.membership.members.values() if each.ready)
+    return run.progress.local_obstacle or max(stated, default="")
+
+
+def suits_loop(run: Run, strategy: Strategy) -> bool:
+    """Return whether all loops take the same steps, and have the same weights after each round."""
+    if strategy.has_common_steps:
+        return has_equal_steps(strategy)
+    lags = strategy.overlap or strategy.num_fragments > 1 or not strategy.exchange.has_consensus
+    return has_equal_steps(strategy) and not (lags or local_steps_obstacle(run))
+
+
+def with_script_reasons(run: Run, decision: Decision) -> Decision:
+    """Add to a plan of `auto` how it differs from one machine, or why it has no local steps."""
+    if run.planning.requested_strategy or run.job.exact or not has_own_loop(run):
+        return decision
+    option = decision.chosen
+    reasons = [approximation_notice(parse(option.strategy), len(option.shares))]
+    reasons.append(quality_notice(option.efficiency))
+    if len(decision.world.devices) > 1 and (obstacle := local_steps_obstacle(run)):
+        reasons.append(f"Local steps are not used, because {obstacle}.")
+    return replace(decision, reasons=(*decision.reasons, *filter(None, reasons)))

@@ -1,0 +1,99 @@
+"""`auto` gives a script local steps only while it sees the steps and weights of plain Python."""
+
+from itertools import combinations
+
+import pytest
+
+from coterie.coordinator.decisions.replanning import usable_strategies
+from coterie.coordinator.user_scripts import restore_division
+from coterie.sync.parser import parse
+from coterie.transport.control.messages import WeightsUsed
+from coterie.transport.control.script_barriers import ScriptBarriers
+from tests.support.coordinator_harness import SCRIPT_JOB
+
+JOB = {**SCRIPT_JOB, "script": {**SCRIPT_JOB["script"], "order": "loader"}, "strategy": "auto"}
+
+
+def start(harness, past=(), **stated):
+    """Start a script on links that are too slow for anything but local steps."""
+    h = harness(**JOB, agents={"local": 3, "use_all": True})
+    h.default_sample_s, h.num_train, h.num_script_epochs = 0.005, 3_200, 100
+    h.bytes_per_s = dict.fromkeys(map(frozenset, combinations(h.names, 2)), 100.0)
+    restore_division(h.run, past)
+    for name in h.names:
+        h.send_hello(name)
+        h.send(name, h.task_ready().model_copy(update=stated))
+    h.run_until(lambda: h.events_of("block"))
+    return h
+
+
+def has_local_steps(h):
+    return parse(h.events_of("block")[-1]["strategy"]).has_local_steps
+
+
+def run_blocks(h, num):
+    num += len(h.events_of("block"))
+    h.run_until(lambda: len(h.events_of("block")) >= num)
+
+
+def test_all_loops_take_the_same_steps_and_agree_after_each_round(harness, monkeypatch):
+    monkeypatch.setattr("coterie.planner.candidates.UNEQUAL_SPEED_RATIO", 0.0)
+    monkeypatch.setattr("coterie.planner.candidates.MIN_GOSSIP_MEMBERS", 2)
+    strategies = usable_strategies(start(harness).run)
+    assert any(each.has_local_steps for each in strategies)
+    for each in strategies:
+        assert each.exchange.has_consensus
+        assert not any([each.has_dynamic_steps, each.exchange.asynchronous, each.overlap])
+        assert each.num_fragments == 1
+
+
+def test_the_first_rounds_have_one_step_and_only_the_plan_speaks_of_an_approximation(harness):
+    h = start(harness)
+    run_blocks(h, 3)
+    first, *_, last = h.events_of("block")
+    assert first["every"] == 1 < last["every"]
+    assert "only approximates" in str(h.events_of("decision")[0]["reasons"])
+    assert not any(map(h.events_of, ("approximate", "note", "warning")))
+
+
+def test_a_script_with_several_optimizers_takes_common_steps(harness):
+    h = start(harness, local_obstacle="it is a GAN")
+    assert not has_local_steps(h)
+    assert "Local steps are not used, because it is a GAN." in h.run.planning.decisions[0].reasons
+
+
+def test_a_use_of_the_common_weights_ends_local_steps_without_a_restart(harness):
+    h = start(harness)
+    h.send("b", WeightsUsed(needs_restart=False))
+    run_blocks(h, 2)
+    assert not has_local_steps(h)
+    assert not h.run.is_model_lost
+
+
+def test_a_use_of_an_agents_own_weights_restarts_the_scripts_without_local_steps(harness):
+    first = start(harness)
+    first.send("a", WeightsUsed(needs_restart=True))
+    assert first.run.is_model_lost
+    assert first.run.is_restart_planned
+    assert not has_local_steps(start(harness, first.events_of("agreed")))
+
+
+def test_rounds_end_where_a_trainer_evaluates_or_saves(harness):
+    barriers = ScriptBarriers(epoch_steps=1000, interval_steps=(5,), obstacle="it is a test")
+    h = start(harness, counts_steps=True, barriers=barriers)
+    ends = set()
+    while h.run.progress.ledger.num_issued_steps < 15:
+        run_blocks(h, 1)
+        ends.add(h.run.progress.ledger.num_issued_steps)
+    assert has_local_steps(h)
+    assert ends >= {5, 10, 15}
+
+
+@pytest.mark.parametrize("has_local", [False, True])
+def test_the_samples_of_a_lost_agent_never_form_extra_steps(harness, has_local):
+    h = start(harness, local_obstacle="" if has_local else "it is a test")
+    run_blocks(h, 2)
+    h.kill("b")
+    h.run_until(lambda: h.run.is_model_lost or len(h.run.membership.group_acks) == 2)
+    h.run_until(lambda: h.run.is_model_lost or len(h.run.planning.plan.shares) == 2)
+    assert h.run.is_model_lost == has_local
