@@ -49,7 +49,7 @@ SYSTEM = {
 SUITES = {
     "unit": UNIT,
     "core": ["tests"],
-    "libraries": ["tests/libraries"],
+    "libraries": ["tests/libraries", "tests/laws/test_library_loops.py"],
     "gpu": ["tests/gpu"],
     **SYSTEM,
 }
