@@ -6,8 +6,8 @@ import math
 import pytest
 
 from coterie.coordinator.main_process import summary_notes
-from coterie.coordinator.state.step_losses import StepLosses
 from coterie.transport.control import messages
+from coterie.transport.control.step_losses import StepLosses, StepPart
 from tests.support.coordinator_harness import SCRIPT_JOB
 
 
@@ -122,31 +122,32 @@ def test_a_miscounted_index_is_corrected_or_reported(start, own_agents, is_exact
     assert "`step`" in (summary_notes(h.run)[0] if outcome == "note" else h.run.failure)
 
 
-@pytest.mark.parametrize(("steps", "mean"), [("0 2", "3.0"), ("0 3", "null")])
-def test_a_mean_loss_includes_a_lost_agent_but_not_its_repeated_step(start, steps, mean):
+def part(step, start, stop, loss, version=1):
+    means = {} if math.isnan(loss) else {"loss": loss}
+    place = {"step": step, "start": start, "stop": stop, "group_version": version}
+    return StepPart(**place, weight=stop - start, means=means, sums={"tokens": 8 * (stop - start)})
+
+
+def test_a_mean_loss_includes_a_lost_agent_but_not_its_repeated_step(start):
     h = train(start())
-    parts = [("a", 0, 1, 1, 0.25), ("b", 0, 1, 5, 0.75), ("a", 1, 2, 2, 1), ("b", 1, 1, 9, 0.75)]
-    for name, step, version, loss, fraction in parts:
-        sizes = {"weight": fraction, "fraction": fraction}
-        h.send(name, messages.StepLoss(step=step, group_version=version, loss=loss, **sizes))
+    h.send("a", messages.StepLoss(parts=(part(0, 0, 0.25, 1), part(1, 0, 1, 2, version=2))))
+    h.send("b", messages.StepLoss(parts=(part(0, 0.25, 1, 5), part(1, 0.25, 1, 9))))
     h.kill("b")
-    h.send("a", messages.SharedValue(key=f"{messages.StepLoss.MEAN_KEY} {steps}", value="null"))
-    assert h.messages_of(messages.SharedValue, to="a")[-1].value == mean
+    h.send("a", messages.SharedValue(key=messages.StepLoss.TOTALS_KEY, value="[[0, 2], [0, 3]]"))
+    totals = {"means": {"loss": 6.0}, "counts": {"loss": 2}, "sums": {"tokens": 16}}
+    assert json.loads(h.messages_of(messages.SharedValue, to="a")[-1].value) == [totals, None]
 
 
 def test_a_mean_loss_includes_the_steps_of_a_checkpoint():
-    def losses(**by_step):
-        kept = StepLosses()
-        for step, loss in by_step.items():
-            sizes = {"weight": 1.0, "fraction": 1.0, "group_version": 1}
-            kept.add("a", messages.StepLoss(step=int(step[1:]), loss=loss, **sizes))
-        return kept
-
-    meta = json.loads(json.dumps(losses(s0=1.0, s1=math.nan, s2=9.0).to_checkpoint()))
-    resumed = losses(s2=2.0, s3=3.0)  # It repeats a step.
-    resumed.load_checkpoint(meta)
-    assert (resumed.mean(range(4)), resumed.mean(range(5))) == (2.0, None)
-    assert resumed.to_checkpoint() == {"step_losses": {"0": 1.0, "1": None, "2": 2.0, "3": 3.0}}
+    saved, resumed = StepLosses(), StepLosses()
+    for each in (part(0, 0, 1, 1), part(1, 0, 1, math.nan), part(2, 0, 1, 9), part(3, 0, 0.5, 2)):
+        saved.add(each)
+    resumed.load_checkpoint(json.loads(json.dumps(saved.to_checkpoint())))
+    assert resumed.totals(range(4)) is None
+    resumed.add(part(2, 0.5, 1, 1))  # Under timed rounds, it may repeat a part of a step.
+    resumed.add(part(3, 0.5, 1, 4))
+    totals = {"means": {"loss": 1 + 5 + 3}, "counts": {"loss": 3}, "sums": {"tokens": 32}}
+    assert resumed.totals(range(4)) == totals
 
 
 def test_the_summary_repeats_a_warning_about_a_scripts_files(start):

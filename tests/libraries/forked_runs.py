@@ -92,7 +92,8 @@ class Runs:
         assert any(len(e["shares"]) > 1 for e in self.events() if e["kind"] == "block")
         assert self.weight_difference() < 1e-5
         assert _checkpoint_files(self.shared) == _checkpoint_files(self.plain)
-        keys = COMPARED if kills else (*COMPARED, "loss", "train_loss")
+        is_trainer = (self.plain / "trainer_state.json").exists()
+        keys = COMPARED if kills and not is_trainer else (*COMPARED, "loss", "train_loss")
         assert logged(self.shared, keys) == pytest.approx(logged(self.plain, keys), rel=1e-4)
 
     def compare_ranks(self, script: str, options: dict[str, Any], *flags: str) -> None:

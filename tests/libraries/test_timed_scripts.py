@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.libraries.forked_runs import Runs
+from tests.libraries.forked_runs import Runs, logged
 
 pytest.importorskip("accelerate", reason="nox -s libraries installs it")
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -53,6 +53,21 @@ def assert_common_evaluations(runs: Runs) -> None:
     evaluations = {(row["step"], row["loss"]) for row in rows(runs.shared, "evaluated")}
     expected = sorted({row["step"] for row in rows(runs.plain, "evaluated")})
     assert sorted(step for step, _ in evaluations) == expected
+    if (runs.plain / "trainer_state.json").exists():
+        assert logged(runs.shared, ("step", "epoch")) == logged(runs.plain, ("step", "epoch"))
+
+
+def test_a_trainer_logs_the_loss_of_all_samples_of_its_steps(runs: Runs):
+    train(runs, {"loop": "trainer", "num_train_epochs": 1, "samples": 320}, WHOLE)
+    steps = {n: row["step"] // 2 for row in rows(runs.plain, "trained") for n in row["ids"]}
+    expected = [0.0] * 20
+    for row in rows(runs.shared, "trained"):
+        for sample in row["ids"]:
+            expected[steps[sample]] += row["loss"] / 16
+    blocks = [each for each in runs.events() if each["kind"] == "block"]
+    if {size for each in blocks for size in each["shares"].values()} == {8}:
+        assert logged(runs.shared, ("loss",)) == pytest.approx(expected, rel=1e-4)
+    assert logged(runs.shared, ("train_loss",)) == pytest.approx([sum(expected) / 20], rel=0.05)
 
 
 @pytest.mark.parametrize(

@@ -33,10 +33,12 @@ def test_sft_gives_the_plain_weights_although_the_main_process_dies(runs, model)
 
 
 @pytest.mark.smoke
-def test_trials_of_the_loss_do_not_count_as_trained_tokens(runs, model):
-    runs.compare(SFT, {**model, "max_steps": 2}, num_agents=2)
-    shared, plain = (logged(each, ("num_tokens",)) for each in (runs.shared, runs.plain))
-    assert 0 < shared[0] <= plain[0]
+def test_metrics_and_token_counts_cover_all_samples_once(runs, model):
+    options = {"max_steps": 2, "gradient_accumulation_steps": 1}
+    options |= {"include_num_input_tokens_seen": "non_padding"}
+    runs.compare(SFT, model | options, num_agents=2)
+    keys = "num_tokens", "num_input_tokens_seen", "entropy", "mean_token_accuracy"
+    assert logged(runs.shared, keys) == pytest.approx(logged(runs.plain, keys), rel=1e-4)
 
 
 @pytest.mark.slow

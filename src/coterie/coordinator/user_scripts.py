@@ -7,9 +7,10 @@ final weights. `Stop(at_once=True)` ends a script immediately.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable, Mapping
 from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
 
 from coterie.config.hidden_secrets import hide_url_secrets
 from coterie.coordinator.decisions.script_steps import may_leave_timed
@@ -24,10 +25,11 @@ from coterie.runs.log import events
 from coterie.runs.log.event_text import printable
 from coterie.tracebacks import split_traceback
 from coterie.transport.control import messages
+from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import ScriptEndedEarly, SharedValue, TrackersWanted
 from coterie.transport.control.script_barriers import ScriptBarriers
 
-_MEAN_LOSS_KEY = re.compile(messages.StepLoss.MEAN_KEY + r" (\d{1,18}) (\d{1,18})")
+_STEP_RANGES = TypeAdapter(list[tuple[int, int]])
 _PARTS_KEY = "whole parts"
 USED_WEIGHTS = "the script evaluates, saves or ends within an epoch"
 MAX_NOTES = 10
@@ -71,7 +73,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
         case messages.MovePrepared():
             run.progress.main_role.replies[name] = message
         case messages.StepLoss():
-            run.progress.step_losses.add(name, message)
+            for part in message.parts:
+                run.progress.step_losses.add(part)
         case SharedValue(collected_in=(version, num_epochs)):
             _collect_value(run, name, message, version, num_epochs)
         case SharedValue():
@@ -198,11 +201,10 @@ def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:
 
 
 def _share_value(run: Run, name: str, message: SharedValue) -> None:
-    """Broadcast the value of the main process to the group, or send a mean loss."""
+    """Broadcast the value of the main process to the group, or send the totals of some steps."""
     values = run.progress.shared_values
-    if steps := _MEAN_LOSS_KEY.fullmatch(message.key):
-        mean = run.progress.step_losses.mean(range(int(steps[1]), int(steps[2])))
-        run.outbox.send(name, message.model_copy(update={"value": json.dumps(mean)}))
+    if message.key.startswith(messages.StepLoss.TOTALS_KEY):
+        run.outbox.send(name, message.model_copy(update={"value": _step_totals(run, message)}))
     elif message.key.startswith(key := SharedValue.SET_UP):
         known = json.loads(values.get(key, "[{}, []]"))
         if any(own := json.loads(message.value)):
@@ -217,6 +219,14 @@ def _share_value(run: Run, name: str, message: SharedValue) -> None:
         values[message.key] = message.value
         run.outbox.log(events.Agreed(key=message.key, value=message.value))
         run.send_to_group(message)
+
+
+def _step_totals(run: Run, request: SharedValue) -> str:
+    try:
+        ranges = _STEP_RANGES.validate_json(request.value)
+    except ValidationError as error:
+        raise BadMessage("A request for the totals of steps must list their ranges.") from error
+    return json.dumps([run.progress.step_losses.totals(range(*each)) for each in ranges])
 
 
 def _deciding_agent(run: Run) -> str:

@@ -33,13 +33,13 @@ class Model(torch.nn.Linear):
     def forward(self, ids, labels):
         loss = torch.nn.functional.mse_loss(super().forward(INPUTS[ids])[:, 0], labels)
         if loss.requires_grad:
-            loss.register_hook(lambda _: self.record(ids))
+            loss.register_hook(lambda _: self.record(ids, loss.item()))
         return {"loss": loss}
 
-    def record(self, ids):
+    def record(self, ids, loss):
         time.sleep(STEP_S)
         if self is model:  # and not a copy that is timed
-            write("trained", ids=ids.tolist(), step=scheduler.last_epoch)
+            write("trained", ids=ids.tolist(), step=scheduler.last_epoch, loss=loss)
             for step in common.KILLS:
                 if scheduler.last_epoch >= step and is_main():
                     common.die_once(step)

@@ -86,6 +86,7 @@ from coterie.transport.control.messages import (
     WireMessage,
 )
 from coterie.transport.control.script_barriers import ScriptBarriers
+from coterie.transport.control.step_losses import StepPart
 
 Decode = Callable[[list[bytes]], Any]
 
@@ -134,7 +135,7 @@ FROM_AGENT: list[WireMessage] = [
     ScriptEndedEarly(reason="the script raised KeyError", output="Traceback"),
     IndexMiscounted(variable="step", affects_training=True),
     MovePrepared(num_steps_left=3, digests={"log.csv": "0"}),
-    StepLoss(step=3, group_version=1, loss=0.5, weight=8.0, fraction=0.5),
+    StepLoss(parts=(StepPart(step=3, start=0, stop=0.5, weight=8.0, means={"loss": 0.5}),)),
     WeightsUsed(needs_restart=True),
     ScriptOutput(text="epoch 1: 0.93"),
     DataWarning(text="ink is left out"),

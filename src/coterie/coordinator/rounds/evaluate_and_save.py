@@ -396,7 +396,6 @@ def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
     return {
         "round": after_round,
         **ledger.to_checkpoint(),
-        **run.progress.step_losses.to_checkpoint(),
         "order_digest": next((each.order_digest for each in ready), None),
         "layout": describe_layout(layout),
         "strategy": repr(run.planning.strategy),

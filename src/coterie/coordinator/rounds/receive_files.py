@@ -170,6 +170,7 @@ def _accept(run: Run, name: str, message: StateChunk | FileOffer, data: FileData
         if partial.is_complete:
             # Since the request, rounds may have returned samples that nobody trained on.
             partial.meta = {**partial.meta, **run.progress.checkpoint_ledger.to_checkpoint()}
+            partial.meta |= run.progress.step_losses.to_checkpoint()
             results.complete_checkpoint(run.outbox, run.now_s)
             _log_saved_rounds(run)
 

@@ -13,7 +13,6 @@ from coterie.coordinator.state.collected_values import CollectedValues
 from coterie.coordinator.state.queues import Queues
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.state.shown_output import ShownOutput
-from coterie.coordinator.state.step_losses import StepLosses
 from coterie.coordinator.state.uploads import Uploads
 from coterie.leases import count_positions
 from coterie.planner.placement.main_process import Lead
@@ -32,6 +31,7 @@ from coterie.transport.control.messages import (
     Scores,
     ScriptSteps,
 )
+from coterie.transport.control.step_losses import StepLosses
 
 MAX_KEPT_BREAKS = 8  # only those between two rounds can overlap a recovery
 

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.errors import JobError, TrainingError
+from coterie.leases import merge_spans, split_at_grid
 from coterie.machine.dependencies.torch_internals import BatchNorm
 from coterie.scripts.adapters.counted_loop import CountedLoop
 from coterie.scripts.adapters.patching import RealRanksNeeded
@@ -396,6 +397,24 @@ class SharedSteps:
         if self._arrived is not None:
             earliest = max(earliest, self._arrived["number"])
         return step_for(own_step, barriers.around(own_step), earliest, self.can_repeat)
+
+    def leased_places(self) -> Iterator[tuple[int, float, float, float]]:
+        """Yield where one machine would train each run of the open step's leased samples.
+
+        A place has a step, the fractions of it at which the run starts and stops, and the run's
+        share of the leased samples.
+        """
+        request = self.loop.request
+        assert isinstance(request, StepRequest)
+        assert self._me.barriers is not None
+        size = self.loop.batch_size
+        first_step = request.data_epoch * self._me.barriers.epoch_steps
+        for run in split_at_grid(merge_spans([(at, at + 1) for at in request.positions]), size):
+            for start, stop in run:
+                step, offset = divmod(start, size)
+                num = min(size, self.loop.num_positions - step * size)
+                share = (stop - start) / len(request.positions)
+                yield first_step + step, offset / num, (offset + stop - start) / num, share
 
     def _fill(self, positions: Sequence[int], batches: list[Items]) -> tuple[list[Items], Share]:
         return fill_batches(self.batches.items_at(positions), batches, self.batches.batch_size)

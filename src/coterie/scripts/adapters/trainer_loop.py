@@ -12,7 +12,6 @@ import os
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from functools import partial
 from numbers import Real
 from typing import Any
@@ -25,7 +24,6 @@ from coterie.errors import CheckpointError
 from coterie.scripts.adapters.accelerate_training import AcceleratedTraining
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.script_batches import Items, ScriptBatches
-from coterie.scripts.adapters.shared_steps import SharedSteps
 from coterie.scripts.adapters.step_gradient import Part
 from coterie.scripts.adapters.trainer_callbacks import (
     Reporters,
@@ -35,6 +33,7 @@ from coterie.scripts.adapters.trainer_callbacks import (
     may_decide_alone,
     step_callback,
 )
+from coterie.scripts.adapters.trainer_logs import TrainerLogs
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.losses.model_calls import leaving_no_trace
 from coterie.scripts.user_loop.move_obstacles import LoopStatus
@@ -53,79 +52,13 @@ UNEVEN_STREAM_PROBLEM = (
     "The iterable dataset ends within an accumulated step, so that step differs from the one on a "
     "single machine. Give the dataset a length, or lower max_steps."
 )
-PARTIAL_LOSS_WARNING = (
-    "The training loss that is logged at step {step:,} lacks some samples from before a failure "
-    "or a resume."
-)
-MAX_LOGGED_STEPS = 2000  # in one message; the steps of a longer interval are pooled
-
-
-@dataclass
-class LoggedLosses:
-    """The training loss of all agents, which they exchange only when the Trainer logs."""
-
-    logged_step: int = 0
-    total: float = 0.0  # of the logged steps
-    num_steps: int = 0
-    last_mean: float = 0.0
-    # The weighted loss and the weight of each step since the last log.
-    own: dict[int, tuple[float, float]] = field(default_factory=dict)
-    own_fraction: float = 0.0  # the sum of this agent's fractions of these steps
-    whole: dict[int, float] = field(default_factory=dict)  # of steps that one agent took alone
-
-    def add(self, step: int, loss: float, weight: float) -> None:
-        """Add this agent's loss of a step."""
-        if math.isfinite(loss) and weight:
-            at = (step - self.logged_step) % MAX_LOGGED_STEPS
-            own_sum, own_weight = self.own.get(at, (0.0, 0.0))
-            self.own[at] = own_sum + loss * weight, own_weight + weight
-
-    def recent(self, steps: SharedSteps, me: GroupAgent) -> float:
-        """Return the mean loss since the last call. As in Trainer, all steps count equally."""
-        sums = defaultdict[int, float](float)
-        weights = defaultdict[int, float](float)
-        collected = steps.collect("loss", (self.own_fraction, [*self.own.items()]))
-        for _, entries in collected:
-            for at, (own_sum, own_weight) in entries:
-                sums[at] += own_sum
-                weights[at] += own_weight
-        mean = sum(sums[at] / weights[at] for at in sums) / max(1, len(sums))
-        is_whole = math.isclose(sum(own[0] for own in collected), steps.number - self.logged_step)
-        if me.is_timed:  # Between barriers, the mean covers only this agent's batches.
-            mean = mean if sums else self.last_mean
-        elif not (is_whole or steps.is_behind or steps.loop.is_over):  # An agent has left.
-            if len(self.whole) == steps.number - self.logged_step > 0:
-                mean = sum(self.whole.values()) / len(self.whole)
-            elif (recorded := me.recorded_loss(self.logged_step, steps.number)) is None:
-                me.warn(PARTIAL_LOSS_WARNING.format(step=steps.number))
-            else:
-                mean = recorded
-        self.last_mean = mean
-        self.total += mean * (steps.number - self.logged_step)
-        self.num_steps += steps.number - self.logged_step
-        self.logged_step = steps.number
-        self.own = {}
-        self.whole = {}
-        self.own_fraction = 0.0
-        return mean
-
-    def overall(self, steps: SharedSteps, me: GroupAgent) -> float:
-        """Return the mean loss of all steps."""
-        if steps.number > self.logged_step:
-            self.recent(steps, me)
-        return self.total / max(1, self.num_steps)
-
-    def state_dict(self) -> dict[str, Any]:
-        return {**vars(self), "own": {}, "own_fraction": 0.0}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
 
 
 class TrainerLoop(AcceleratedTraining):
     """One call of `Trainer.train`."""
 
     framework = "transformers.Trainer"
+    _logs: TrainerLogs  # once training has begun
 
     def __init__(self, me: GroupAgent, trainer: Any) -> None:
         super().__init__(me, trainer.accelerator)
@@ -136,7 +69,7 @@ class TrainerLoop(AcceleratedTraining):
         self._batches: list[Items] = []  # of the open step
         self._parts = deque[Part]()
         self._divides_by_targets: bool | None = None  # None until a batch has shown it
-        self._losses = LoggedLosses()
+        self._plain_log = trainer.log
         self._missing_checkpoint = ""  # the best checkpoint, if this machine does not have it
 
     @contextmanager
@@ -189,32 +122,17 @@ class TrainerLoop(AcceleratedTraining):
     def step(self) -> None:
         trainer = self.trainer
         steps = self.steps
-        share = None if self.me.is_timed else steps.share
-        while not self._record_and_submit():
+        self._logs.record()
+        while not self.submit():
             steps.begin_step()
             samples, num_items = self._divide()
-            share = None if self.me.is_timed else steps.share
             trainer.current_gradient_accumulation_steps = len(samples)
             for inputs in samples:
                 trainer.training_step(trainer.model_wrapped, inputs, num_items)
+                self._logs.figures.count(inputs)
             max_norm = trainer.args.max_grad_norm if trainer.args.max_grad_norm > 0 else math.inf
             self.accelerator.clip_grad_norm_(trainer.model.parameters(), max_norm)
-        if share is not None:
-            weight = share.fraction if steps.gradient.weight is None else steps.gradient.weight
-            self._losses.add(steps.number, float(steps.gradient.loss), weight)
-            self._losses.own_fraction += share.fraction
-
-    def _record_and_submit(self) -> bool:
-        gradient = self.steps.gradient
-        share = self.steps.share
-        if share is not None and self.me.is_timed:  # Each repetition trains on other samples.
-            self._losses.add(self.steps.number + 1, float(gradient.loss), share.fraction)
-        elif share is not None:
-            weight = share.fraction if gradient.weight is None else gradient.weight
-            self.me.record_loss(self.steps.number, float(gradient.loss), weight, share.fraction)
-            if share.fraction == 1 and math.isfinite(gradient.loss):
-                self._losses.whole[self.steps.number] = float(gradient.loss)
-        return self.submit()
+            self._logs.record()
 
     def _begin_epoch(self) -> None:
         if self.has_begun:
@@ -234,8 +152,8 @@ class TrainerLoop(AcceleratedTraining):
         total = int(trainer.state.max_steps)
         self.me.script_steps = ScriptSteps(first=step, total=total, per_epoch=steps_per_epoch)
         self.join(trainer.model, trainer.optimizer, batches, accumulate, step)
-        self.steps.stateful += [trainer.lr_scheduler, TrainerProgress(trainer), self._losses]
-        self._losses.logged_step = step
+        self._logs = TrainerLogs(self.me, self.steps, trainer, self._plain_log)
+        self.steps.stateful += [trainer.lr_scheduler, TrainerProgress(trainer), self._logs]
         self.me.describe_loop = self._describe
         self.me.loop_variables = lambda: vars(trainer)
         self._state_barriers()
@@ -276,6 +194,7 @@ class TrainerLoop(AcceleratedTraining):
         elif self._divides_by_targets:
             self.steps.gradient.set_num_targets(0.0 if num_items is None else float(num_items))
             parts = parts if self.steps.gradient.weight else [Part(p.batch, ()) for p in parts]
+        self._logs.figures.begin_step()
         self._parts, own = deque(parts), iter(samples)
         nothing = {getattr(self.trainer.model, "main_input_name", "input_ids"): torch.empty(0)}
         return [next(own) if part.own else nothing for part in parts], num_items
@@ -345,6 +264,8 @@ class TrainerLoop(AcceleratedTraining):
             metrics.update(
                 steps.agree("metrics", json.loads(json.dumps(numbers, default=as_plain)))
             )
+        if event == "on_step_end" and not steps.is_catching_up:
+            self._logs.after_step(needs_counters=self._may_read_tokens())
         control = self._reporters.send(deliver, is_first)
         if steps.is_catching_up:
             vars(control).update(dict.fromkeys(DECISIONS, False))
@@ -353,19 +274,26 @@ class TrainerLoop(AcceleratedTraining):
             own = is_first, [bool(getattr(control, name)) for name in DECISIONS]
             vars(control).update(zip(DECISIONS, max(steps.collect(event, own))[1], strict=True))
         is_ending = control.should_training_stop or control.should_epoch_stop
-        if event == "on_step_end" and (is_ending or control.should_save or control.should_evaluate):
+        uses_weights = control.should_save or control.should_evaluate
+        if event == "on_step_end" and (is_ending or uses_weights):
             steps.meet()
-        if steps.is_between_barriers and not self._losses.own:
-            control.should_log = False  # Other agents have trained all steps since the last log.
+        if event in ("on_step_end", "on_epoch_end") and uses_weights and not control.should_log:
+            self._logs.close()  # Earlier entries precede the evaluation, and enter the checkpoint.
         return control
 
+    def _may_read_tokens(self) -> bool:
+        counts_tokens = self.trainer.args.include_num_input_tokens_seen not in ("no", False)
+        return counts_tokens and bool(step_callback(self.trainer.callback_handler.callbacks))
+
     def log(self, log: Original, logs: dict[str, Any], *args: Any, **options: Any) -> None:
-        """Log the loss of all agents in place of this agent's own."""
+        """Log the figures of all agents in place of this agent's own."""
         if self.has_begun and "train_runtime" in logs:
             self.steps.catch_up()  # in case the run had no step left for this agent
-            logs["train_loss"] = self._losses.overall(self.steps, self.me)
+            logs["train_loss"] = self._logs.finish()
+            logs["total_flos"] = self.trainer.state.total_flos
         elif self.has_begun and {"loss", "learning_rate"} <= logs.keys():
-            logs["loss"] = self._losses.recent(self.steps, self.me)
+            self._logs.close([logs, args, options])
+            return
         log(logs, *args, **options)
 
     def _save_checkpoint(self, save: Original, *args: Any, **options: Any) -> None:
@@ -378,7 +306,9 @@ class TrainerLoop(AcceleratedTraining):
         best = self.steps.write_once("checkpoint", write)
         folder = os.path.join(self.trainer.args.output_dir, f"checkpoint-{state.global_step}")
         state.best_model_checkpoint = best or state.best_model_checkpoint
-        if self.trainer.args.save_on_each_node and not os.path.isdir(folder):
+        # Any agent may become the main process, which has to load the best weights at the end.
+        is_best = self.trainer.args.load_best_model_at_end and folder == best
+        if (self.trainer.args.save_on_each_node or is_best) and not os.path.isdir(folder):
             with self.steps.writing():
                 write()
 

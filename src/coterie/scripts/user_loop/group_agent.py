@@ -101,7 +101,9 @@ from coterie.transport.control.messages import (
 )
 from coterie.transport.control.rank_messages import Relaunch
 from coterie.transport.control.script_barriers import ScriptBarriers
+from coterie.transport.control.step_losses import StepPart, Totals
 
+MAX_MESSAGE_PARTS = 100
 ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
     "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
@@ -450,19 +452,15 @@ class GroupAgent(ScriptAgent):
         request = effects.ShareValue(f"collect {key}", json.dumps(value), when)
         return list(json.loads(self._context.execute(request)))
 
-    def record_loss(self, step: int, loss: float, weight: float, fraction: float) -> None:
-        """Leave this agent's part of a step's loss with the coordinator."""
-        if self._worker is not None and not self.is_alone:
-            version = self._worker.membership.version
-            self._context.send(
-                StepLoss(
-                    step=step, group_version=version, loss=loss, weight=weight, fraction=fraction
-                )
-            )
+    def record_parts(self, parts: Sequence[StepPart]) -> None:
+        """Leave the figures of this agent's parts of some steps with the coordinator."""
+        for start in range(0, len(parts), MAX_MESSAGE_PARTS):
+            self._context.send(StepLoss(parts=tuple(parts[start : start + MAX_MESSAGE_PARTS])))
 
-    def recorded_loss(self, start: int, stop: int) -> float | None:
-        """Return the mean loss of a range of steps, or None if a part of it was not recorded."""
-        return self.agree_on(f"{StepLoss.MEAN_KEY} {start} {stop}", None)
+    def recorded_totals(self, number: int, ranges: list[tuple[int, int]]) -> list[Totals | None]:
+        """Return the figures of each range of steps, or None where a part is not yet recorded."""
+        request = effects.ShareValue(f"{StepLoss.TOTALS_KEY} {number}", json.dumps(ranges))
+        return list(json.loads(self._context.execute(request)))
 
     def epochs(self, num: int) -> Iterator[int]:
         if self._loop is None:

@@ -40,6 +40,7 @@ from coterie.transport.control.message_base import (
 )
 from coterie.transport.control.message_base import WireMessage as WireMessage
 from coterie.transport.control.script_barriers import ScriptBarriers
+from coterie.transport.control.step_losses import StepPart
 from coterie.transport.control.timed_messages import TrainedEpoch
 
 CHUNK_BYTES = 1 << 16  # small enough for a slow link to send between two heartbeats
@@ -449,17 +450,13 @@ class MovePrepared(WireMessage):
 
 
 class StepLoss(WireMessage):
-    """An agent's part of a step's loss, which the others may need after that agent has left."""
+    """An agent's parts of some steps, which the others need for their logs."""
 
-    # A SharedValue whose key is this, a first step and an end step requests their mean loss.
-    MEAN_KEY: ClassVar[str] = "mean loss of steps"
+    # A SharedValue whose key begins with this requests the totals of the ranges in its value.
+    TOTALS_KEY: ClassVar[str] = "totals of steps"
 
     kind: Literal["step-loss"] = "step-loss"
-    step: Count
-    group_version: int
-    loss: float
-    weight: float
-    fraction: NonNegative  # of the step's samples
+    parts: tuple[StepPart, ...]
 
 
 class WeightsUsed(WireMessage):
