@@ -156,3 +156,11 @@ def test_the_summary_repeats_a_warning_about_a_scripts_files(start):
         h.send(name, messages.DataWarning(text="Check out/.", is_for_summary=True))
         h.send(name, messages.DataWarning(text="Another warning."))
     assert summary_notes(h.run_to_end().run) == ["Check out/."]
+
+
+@pytest.mark.parametrize("own_agents", ["ab", ""])
+def test_the_scripts_restart_to_repeat_the_work_of_a_lost_main_process(start, own_agents):
+    h = train(start(own_agents))
+    h.send("b", messages.MainWorkMissed(agent="c", step=8))
+    assert h.run.is_model_lost
+    assert "on c was lost after step 8" in h.run.failure

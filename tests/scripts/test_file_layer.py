@@ -23,7 +23,7 @@ from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.restore.earlier_files import EarlierFiles
 from coterie.scripts.ranks.restore.observe import Training
 from coterie.scripts.ranks.restore.quiet import QuietScript
-from coterie.scripts.user_loop.output.script_files import ScriptStatus, guard_files
+from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit")
 BEST = Path("out/best.npy")
@@ -50,13 +50,11 @@ def in_thread(path):
         pool.submit(torch.save, 1, path).result()
 
 
-GUARDED = {
+WRITERS = {
     "torch": lambda path: torch.save(1, path),
     "torch-keywords": lambda path: torch.save(obj=1, f=path),
     "safetensors": lambda path: safetensors.torch.save_file({"w": torch.ones(1)}, path),
     "safetensors-keywords": lambda path: safetensors.torch.save_file(tensors={}, filename=path),
-}
-WRITERS = GUARDED | {
     "open": with_open,
     "pathlib": lambda path: path.write_text("new"),
     "copy": lambda path: shutil.copyfile(__file__, path),
@@ -90,7 +88,7 @@ class Policies(ExitStack):
         self.enter_context(closing(quiet)).protect_files()
 
     def guard(self, status=ScriptStatus.CURRENT):
-        self.enter_context(guard_files(lambda: status))
+        self.enter_context(guard_files(ScriptFiles(lambda: status)))
 
 
 @pytest.fixture
@@ -161,10 +159,56 @@ def test_a_protected_file_is_unchanged_and_a_new_one_is_written(policies, write)
 
 
 @every_writer
-def test_an_agent_that_is_behind_does_not_replace_weights(policies, writer):
-    policies.guard(ScriptStatus.BEHIND)
+@pytest.mark.parametrize("status", [ScriptStatus.BEHIND, ScriptStatus.IDLE, ScriptStatus.STOPPED])
+def test_an_agent_that_has_missed_steps_replaces_no_result(policies, writer, status):
+    with Policies() as main_process:
+        main_process.record()
+        BEST.write_bytes(OLD)
+    policies.record()
+    policies.guard(status)
     WRITERS[writer](BEST)
-    assert (BEST.read_bytes() == OLD) == (writer in GUARDED)
+    assert BEST.read_bytes() == OLD
+    assert os.listdir("out") == [BEST.name]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "open(BEST, 'a').write('again')",
+        "file = open(BEST, 'r+b'); assert file.read() == OLD; file.truncate(0)",
+        "BEST.unlink(); os.symlink('other', BEST)",
+        "os.rename(BEST, 'older')",
+        "shutil.rmtree('out'); os.mkdir('out')",
+    ],
+)
+@pytest.mark.filterwarnings(
+    "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
+)
+def test_an_agent_that_is_behind_neither_extends_nor_removes_a_result(policies, change):
+    policies.record()
+    policies.guard(ScriptStatus.BEHIND)
+    exec(change)
+    assert BEST.read_bytes() == OLD
+
+
+def test_an_agent_that_is_behind_changes_its_own_new_files(policies):
+    policies.record()
+    policies.guard(ScriptStatus.BEHIND)
+    for text in ("first", "second"):
+        Path("scratch").write_text(text)
+    assert Path("scratch").read_text() == "second"
+
+
+def test_a_log_gets_the_lines_that_follow_the_catching_up(policies):
+    policies.record()
+    status = ScriptStatus.BEHIND
+    policies.enter_context(guard_files(files := ScriptFiles(lambda: status)))
+    with BEST.open("w") as log:
+        log.write("repeated")
+        status = ScriptStatus.CURRENT
+        files.reconnect_logs()
+        log.write("new")
+    assert BEST.read_bytes() == OLD + b"new"
 
 
 @every_writer

@@ -64,14 +64,3 @@ def test_a_joined_machine_sends_a_checkpoint_as_a_whole(tmp_path):
     assert contents(run.desk) == {}
     run.sync.work()
     assert contents(run.desk) == {"checkpoint/model": "1", "checkpoint/tokenizer.json": "2"}
-
-
-def test_the_watcher_reports_an_overwritten_file_of_another_process(files):
-    overwritten = []
-    for _ in range(2):
-        watcher = WriteWatcher(files)
-        watcher.on_overwrite = overwritten.append
-        with chdir(files.project), watcher.install():
-            Path("best.npy").write_text("1")
-            Path("best.npy").write_text("2")
-    assert overwritten == ["best.npy"]

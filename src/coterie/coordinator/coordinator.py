@@ -228,6 +228,7 @@ class Coordinator(BaseCoordinator[Run]):
         except CoterieError as error:
             is_only_one = run.has_begun and run.membership.members.keys() <= {name}
             is_needed = is_only_one or (run.is_ending and name == run.progress.main_role.agent)
+            is_needed |= run.is_model_lost  # The scripts restart at this agent's request.
             if isinstance(error, BadMessage) or (run.is_remote(name) and not is_needed):
                 self.reject(name, str(error), run.now_s)
             else:

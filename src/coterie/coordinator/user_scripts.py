@@ -40,6 +40,7 @@ ScriptMessage = (
     | messages.EpochOrder
     | messages.StepLoss
     | messages.IndexMiscounted
+    | messages.MainWorkMissed
     | messages.MovePrepared
     | messages.BatchDivision
     | messages.WeightsUsed
@@ -70,6 +71,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _compare_order(run, name, message)
         case messages.IndexMiscounted():
             _handle_miscount(run, name, message)
+        case messages.MainWorkMissed():
+            _repeat_main_work(run, name, message)
         case messages.MovePrepared():
             run.progress.main_role.replies[name] = message
         case messages.StepLoss():
@@ -147,6 +150,16 @@ def _handle_miscount(run: Run, name: str, message: messages.IndexMiscounted) -> 
     if text not in run.progress.script_notes:
         run.progress.script_notes.append(text)
         run.outbox.log(events.RunWarning(text=text))
+
+
+def _repeat_main_work(run: Run, name: str, message: messages.MainWorkMissed) -> None:
+    """Restart the scripts, because the other agents have already passed that code."""
+    if not (run.is_done or run.stop_reason) and run.speaks_for_all(name):
+        fall_back_to_checkpoint(
+            run,
+            f"The main process on {printable(message.agent)} was lost after step {message.step:,}, "
+            "where it may have been saving. All scripts restart to repeat its work.",
+        )
 
 
 def add_note(run: Run, text: str) -> None:

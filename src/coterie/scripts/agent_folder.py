@@ -22,14 +22,8 @@ from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.scripts.ranks.restore.earlier_files import EarlierFiles
 from coterie.scripts.ranks.restore.quiet import QuietScript
 from coterie.scripts.saving import await_checkpoint
-from coterie.scripts.write_watcher import WriteWatcher, is_unwatched, unwatched
+from coterie.scripts.write_watcher import WriteWatcher, unwatched
 from coterie.transport.fetch.client import FetchClient
-
-DELETED_WARNING = (
-    "{path} was deleted while a returning script set itself up, and Coterie has put back the files "
-    "from before that start. If the set-up empties its folder with a command such as `rm`, newer "
-    "files are lost. Use `shutil.rmtree` instead, which Coterie intercepts."
-)
 
 
 @dataclass(frozen=True)
@@ -136,8 +130,8 @@ def _keep_files(
     earlier = EarlierFiles(settings, root / time.strftime("%Y-%m-%d-%H%M%S"))
     quiet = None
     if not is_resumed:  # The main process may be writing to the same folder.
-        earlier.close()  # Its links still cover what a subprocess deletes.
-        quiet = QuietScript(lambda path: not is_unwatched() and _is_watched(files, path))
+        earlier.close()  # Its links still cover what native code deletes.
+        quiet = QuietScript(lambda path: _is_watched(files, path))
         quiet.protect_files()
 
     def end() -> list[str]:
@@ -146,8 +140,7 @@ def _keep_files(
             if quiet is not None:
                 quiet.close()
                 earlier.kept.drop(lambda path: not files.records.get(_name(files, path)))
-            if (back := earlier.put_back(0.0, only_missing=True)) and quiet is not None:
-                warnings.append(DELETED_WARNING.format(path=_name(files, back[0])))
+            earlier.put_back(0.0, only_missing=True)
             # The main process may have replaced files meanwhile.
             earlier.kept.drop(lambda path: path not in earlier.kept.touched and path.exists())
             return [*warnings, *settle_kept_files(root, files.project)]

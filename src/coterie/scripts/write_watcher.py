@@ -16,7 +16,7 @@ import tempfile
 import threading
 import time
 import weakref
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
@@ -157,8 +157,7 @@ class WriteWatcher:
         # The first files and folders that were written, and whether each replaced a foreign file.
         self.touched: dict[str, bool] = {}
         self.exchange: Callable[[bool], object] = lambda fetches: None  # sends or fetches files now
-        # It is called with the name of a file of the run that another process has written.
-        self.on_overwrite: Callable[[str], object] = lambda name: None
+        self._own_stamps = deque[str](maxlen=MAX_FILES)  # of the files that it has finished
         self._counts = Counter[Path]()
         self._crowded = set[Path]()
         self._logs: dict[str, None] = {}  # the names of the newest files that were appended to
@@ -320,6 +319,12 @@ class WriteWatcher:
                 if record.version and not record.written_ns:
                     self.files.records.put(replace(record, written_ns=timestamp_ns()))
 
+    def has_written(self, record: Record) -> bool:
+        """Return whether this process has given a file its recorded content."""
+        if record.state == "open":
+            return record.pid == os.getpid()
+        return record.stamp in self._own_stamps
+
     def add_log(self, name: str) -> None:
         """Count a file as a log, even while it is closed."""
         self._logs = dict.fromkeys([*self._logs, name][-MAX_LOGS:])
@@ -477,8 +482,6 @@ class WriteWatcher:
         name = self.name_of(path)
         own = self.files.own(name) if name else None
         self._note_touched(path, is_replaced=bool(stamp and not own))
-        if truncates and own and own.written_ns and path not in self._created:
-            self.on_overwrite(name)
         if is_own := bool(truncates or own or path in self._created or stamp[:1] in ("", "0")):
             self._note_created(path)
         if not name:
@@ -519,6 +522,8 @@ class WriteWatcher:
     def _record_end(self, write: _Write, is_finished: bool) -> None:
         is_new = write.is_new and write.is_followed and is_finished
         closed = self.files.close(write.record, is_finished, is_new)
+        if closed:
+            self._own_stamps.append(closed.stamp)
         if closed and closed.version != write.record.version and not self._is_main():
             self.files.records.put(replace(closed, written_ns=0))
         if self.uses:

@@ -50,8 +50,8 @@ def test_its_run_folder_stays_if_it_fails_before_training(tmp_path):
     assert folder.is_dir()
 
 
-@pytest.mark.parametrize("text", ["", "raise SystemExit"])
 @pytest.mark.parametrize("num_agents", [1, 2])
-def test_work_that_several_agents_repeat_is_reported(tmp_path, text, num_agents):
-    run(tmp_path, text, orders := Orders(), num_agents=num_agents)
-    assert ("Every agent runs the whole script" in str(orders.sent)) == (num_agents > 1)
+def test_work_that_several_agents_repeat_is_refused(tmp_path, num_agents):
+    run(tmp_path, "", orders := Orders(), num_agents=num_agents)
+    refusals = [each.reason for each in orders.sent if each.kind == "job-refused"]
+    assert ["--ranks 1" in each for each in refusals] == [True] * (num_agents > 1)

@@ -1,4 +1,4 @@
-"""The summary names the files that a lost or returning script may have left wrong."""
+"""A lost or returning script leaves no file missing or outdated."""
 
 import atexit
 import os
@@ -11,9 +11,13 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
+from coterie.errors import TrainingError
 from coterie.runs.folder.written_files import WrittenFiles
-from coterie.scripts.user_loop.output.program_changes import watch_programs
-from coterie.scripts.write_watcher import WriteWatcher, unwatched
+from coterie.scripts.user_loop.output.program_changes import protect_from_programs
+from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
+from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
+from coterie.scripts.write_watcher import WriteWatcher, current_watcher, unwatched
+from coterie.transport.control.messages import MainWorkMissed
 from tests.support.script_threads import failure, late_start
 
 
@@ -28,8 +32,8 @@ def files(tmp_path, monkeypatch):
 
 
 @pytest.mark.usefixtures("files")
-@pytest.mark.parametrize(("lost_at", "is_named"), [(8, True), (9, False)])
-def test_a_main_process_that_is_lost_where_only_it_saves_is_named(lost_at, is_named):
+@pytest.mark.parametrize(("lost_at", "is_repeated"), [(8, True), (9, False)])
+def test_a_main_process_that_is_lost_where_only_it_saves_is_repeated(lost_at, is_repeated):
     def train(me):
         model = torch.nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -43,17 +47,16 @@ def test_a_main_process_that_is_lost_where_only_it_saves_is_named(lost_at, is_na
                 Path(f"out/{epoch}").touch()
 
     survivor, newcomer = failure(train, lost_at)
-    notes = [each.text for each in survivor.sent if getattr(each, "is_for_summary", False)]
-    assert len(notes) == is_named
-    assert all("on a was lost after step 8" in each and "Check out/." in each for each in notes)
-    assert not any("was lost after" in each for each in newcomer.warnings)
+    missed = [each for each in survivor.sent + newcomer.sent if isinstance(each, MainWorkMissed)]
+    assert missed == [MainWorkMissed(agent="a", step=8)] * is_repeated
 
 
 @pytest.mark.usefixtures("files")
 @pytest.mark.parametrize("place", ["set-up", "repeated epoch", "new epoch"])
-def test_the_files_that_a_returning_scripts_program_changes_are_named(monkeypatch, place):
+def test_the_files_that_a_returning_scripts_program_changes_are_put_back(monkeypatch, place):
     def program(command):
-        Path("out/last").write_text(command)  # as the main process does meanwhile
+        with guard_files(ScriptFiles(lambda: ScriptStatus.CURRENT)):  # as the main process does
+            Path("out/last").write_text(command)
         with unwatched():
             Path("out/best").write_text("other text")
             Path("out/copy").unlink()
@@ -79,19 +82,53 @@ def test_the_files_that_a_returning_scripts_program_changes_are_named(monkeypatc
 
     Path("out/last").touch()
     with unwatched():
-        Path("out/copy").touch()
+        Path("out/copy").write_text("copy")
         Path("out/terminal").touch()
     monkeypatch.setattr(os, "system", program)
     _, returning = late_start(train, 8)
-    notes = [each.text for each in returning.sent if getattr(each, "is_for_summary", False)]
-    expected = ["out/best, out/copy"] * (place != "new epoch")
-    assert [each.partition(" changed or")[0] for each in notes] == expected
+    assert not returning.warnings
+    expected = {"best": "first", "copy": "copy"} if place != "new epoch" else {"best": "other text"}
+    expected |= {"last": "program", "terminal": "one more line"}
+    assert {each.name: each.read_text() for each in Path("out").iterdir()} == expected
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("is_returning", [True, False])
-def test_the_changes_of_a_returning_scripts_background_program_are_named(files, is_returning):
-    warnings = []
-    with watch_programs(files, lambda: is_returning, warnings.append):
+def test_the_changes_of_a_returning_scripts_background_program_are_undone(files, is_returning):
+    with protect_from_programs(files, lambda: is_returning):
         subprocess.Popen([sys.executable, "-S", "-c", "open('out/best', 'w')"]).wait()
-    assert [each.partition(" changed or")[0] for each in warnings] == ["out/best"] * is_returning
+    assert Path("out/best").read_text() == "first" * is_returning
+    assert not [*files.folder.glob(".programs-*")]
+
+
+@pytest.mark.processes
+def test_a_set_up_that_empties_its_folder_keeps_the_newest_files(files):
+    with protect_from_programs(files, lambda: True), open("out/log", "w") as log:
+        Path("out/best").write_text("newer")  # as the main process does during the set-up
+        subprocess.run([sys.executable, "-S", "-c", "import shutil; shutil.rmtree('out')"])
+        os.mkdir("out")
+        log.write("line")
+    assert [Path("out", name).read_text() for name in ("best", "log")] == ["newer", "line"]
+
+
+def test_a_file_that_cannot_be_put_back_stops_the_script(files, monkeypatch):
+    def program(command):
+        Path("out/best").write_text("newer")  # as the main process does meanwhile
+        with unwatched():
+            Path("out/best").write_text("damaged")
+
+    monkeypatch.setattr(os, "system", program)
+    with protect_from_programs(files, lambda: True), pytest.raises(TrainingError, match="out/best"):
+        os.system("program")
+
+
+@pytest.mark.parametrize("is_mentioned", [True, False])
+def test_the_new_name_of_a_folder_stays_if_a_file_needs_it(files, is_mentioned):
+    replayed = ReplayedFiles(current_watcher(), lambda: True, is_resumed=False)
+    replayed.first_folders = {" ": ["out"]}
+    os.mkdir("12-30")
+    replayed.end_set_up()
+    Path("12-30/config").write_text("12-30/best" * is_mentioned)
+    replayed._remove_links()
+    assert Path("out/config").exists()
+    assert Path("12-30/best").exists() == is_mentioned

@@ -215,7 +215,7 @@ def test_a_run_that_resumes_in_its_second_stage_keeps_the_files_of_the_first(sta
 
     def train(me):
         def save(model):
-            with guard_files(me._file_status):
+            with guard_files(me._files):
                 torch.save(model.state_dict(), tmp_path / "torch")
             me.save(tmp_path / "coterie")
             contents[len(contents)] = [path.read_bytes() for path in sorted(tmp_path.iterdir())]

@@ -49,6 +49,11 @@ def step_callback(callbacks: list[Any]) -> str:
     return ""
 
 
+def has_user_callback(callbacks: list[Any]) -> bool:
+    """Return whether any callback is not one of transformers' own."""
+    return any(not type(each).__module__.startswith("transformers.") for each in callbacks)
+
+
 def _runs_user_code(callback: object, event: str) -> bool:
     return not str(getattr(callback, event).__module__).startswith("transformers.")
 

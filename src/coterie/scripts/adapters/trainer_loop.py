@@ -29,6 +29,7 @@ from coterie.scripts.adapters.trainer_callbacks import (
     Reporters,
     TrainerProgress,
     as_plain,
+    has_user_callback,
     is_tracker,
     may_decide_alone,
     step_callback,
@@ -257,6 +258,8 @@ class TrainerLoop(AcceleratedTraining):
             return self._reporters.send(deliver, None)
         steps = self.steps
         state = self.trainer.state
+        # The next main process repeats the Trainer's own writes.
+        self.me.has_main_code = has_user_callback(self.trainer.callback_handler.callbacks)
         is_first = steps.is_first and not steps.is_catching_up
         state.is_world_process_zero = state.is_local_process_zero = is_first
         if event == "on_evaluate" and self.trainer.is_in_train and not steps.is_catching_up:

@@ -47,9 +47,9 @@ from coterie.scripts.user_loop.move_obstacles import (
     state_obstacle,
     summarize,
 )
-from coterie.scripts.user_loop.output.program_changes import watch_programs
+from coterie.scripts.user_loop.output.program_changes import protect_from_programs
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
-from coterie.scripts.user_loop.output.script_files import ScriptStatus, guard_files
+from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.scripts.user_loop.output.skipped_writes import SkippedWrites
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
@@ -116,14 +116,6 @@ LOCAL_GATHER_ERROR = (
     "me.gather needs all agents to compute each step together, which this run's strategy does not "
     "guarantee. Start the run with --exact, or with --strategy all-reduce."
 )
-OVERWRITTEN_WARNING = (
-    "{agent} has overwritten {name} while it repeated steps that were already trained, so the file "
-    "may not match its step. Write it only if `me.is_first` is true."
-)
-LINKED_FOLDER_WARNING = (
-    "The restarted script has named its folder {name}, which is a link to its first folder until "
-    "the script ends. If it writes that name into a file, replace it there with the first one."
-)
 LATE_EPOCH_WARNING = (
     "The run has reached its limit, so the script's remaining epochs evaluate and save the final "
     "weights again without training. To skip them, loop over `me.epochs(n)`, or leave the loop "
@@ -170,6 +162,7 @@ class GroupAgent(ScriptAgent):
     # An adapter clears these if its framework does the work itself.
     shares_schedulers = True  # whether schedulers that were not prepared are found and stepped
     restores_loop = True  # whether a returning script is led to the step that the group has reached
+    has_main_code = True  # whether the user's code may do work in the main process only
 
     max_steps = 0  # after which the script ends, if an adapter knows that
     script_steps: ScriptSteps | None = None
@@ -198,6 +191,7 @@ class GroupAgent(ScriptAgent):
         self._warnings: set[str] = set()
         self._is_returning = False  # whether the run had written files before this set-up
         self._skipped_writes = SkippedWrites(self.name)
+        self._files = ScriptFiles(self._file_status)
         self._restore_files: Callable[[], list[str]] = list
         self._collectives: StepCollectives | None = None
         self._num_loops = 0  # over `epochs`
@@ -274,14 +268,11 @@ class GroupAgent(ScriptAgent):
         self._restore_files = self._context.watch_files(self._leads_group)
         programs = ExitStack()
         if watcher := current_watcher():
-            watcher.on_overwrite = self._warn_if_behind
             with unwatched():
                 self._is_returning = any(map(watcher.files.own, watcher.files.records.all()))
-            programs = watch_programs(
-                watcher.files, self._is_repeating, lambda text: self.warn(text, is_for_summary=True)
-            )
-        others = OtherOptimizers(lambda: None if self.is_alone else self._loop, self.warn)
-        with self._seeds.common(), others.watched(), guard_files(self._file_status), programs:
+            programs = protect_from_programs(watcher.files, self._is_repeating)
+        others = OtherOptimizers(lambda: None if self.is_alone else self._loop)
+        with self._seeds.common(), others.watched(), guard_files(self._files), programs:
             if self._context.job.is_queued_script and (watcher := current_watcher()):
                 files = ReplayedFiles(watcher, self._leads_group, self.is_resumed)
                 self._state.files = files
@@ -365,17 +356,13 @@ class GroupAgent(ScriptAgent):
         if self._state.has_later_weights:
             return ScriptStatus.BEHIND
         has_gaps = self._state.has_missed_steps or (self._loop is not None and self._loop.is_idle)
-        return ScriptStatus.IDLE if has_gaps and not self.is_first else status
+        return ScriptStatus.IDLE if has_gaps and not self._may_print() else status
 
     def _is_repeating(self) -> bool:
         """Return whether the script does again what the run has done before."""
         if self._worker is None:
             return self._is_returning
         return self._file_status() is ScriptStatus.BEHIND
-
-    def _warn_if_behind(self, name: str) -> None:
-        if self._file_status() is ScriptStatus.BEHIND:
-            self.warn(OVERWRITTEN_WARNING.format(agent=self.name, name=name), is_for_summary=True)
 
     def _warn_of_late_epoch(self) -> None:
         if self._may_print():  # Another agent may only have been too late for a finished run.
@@ -693,8 +680,6 @@ class GroupAgent(ScriptAgent):
             files.end_set_up()
             own: list[Any] = [files.folders if self.begins_job else {}, files.links]
             files.links = self.agree_on(f"{SharedValue.SET_UP} end", own)[2]
-            for link in files.links:
-                self.warn(LINKED_FOLDER_WARNING.format(name=link))
         loop = self._loop
         context = self._context
         assert loop is not None
@@ -809,8 +794,10 @@ class GroupAgent(ScriptAgent):
 
         def execute(effect: effects.Effect) -> Any:
             members = worker.membership.members
-            if text := self._skipped_writes.warning(members, worker.committed_round):
-                self.warn(text, is_for_summary=True)
+            missed = self._skipped_writes.missed_work(members, worker.committed_round)
+            if missed and self.has_main_code:
+                self._context.send(missed)
+            self._files.reconnect_logs()
             return self._context.execute(effect)
 
         run_effects(worker.run_loop(), execute)

@@ -35,9 +35,10 @@ MISSING_FILE = (
     ". If this machine lacks the data, copy it here, or create the dataset with "
     "`coterie.shared_dataset` and start the run with --share-data"
 )
-REPEATED_WARNING = (
+REPEATED_ERROR = (
     "Every agent runs the whole script, and this one has ended without sharing any work, so its "
-    "side effects may be repeated. To run it once, pass --script-mode real-ranks --ranks 1."
+    "files may hold the work of several agents. To run it once, pass --script-mode real-ranks "
+    "--ranks 1."
 )
 
 
@@ -181,17 +182,18 @@ def _execute_script(context: ScriptContext, agent: GroupAgent) -> None:
             raise
         print(ENDS_HERE_LINE)
     except SystemExit as end:
-        if not end.code and {"-h", "--help"}.isdisjoint(script.args):
-            _warn_if_repeated(context, agent)
+        if not end.code and (watcher := current_watcher()) and watcher.touched:
+            _refuse_if_repeated(context, agent)
         if end.code or not agent.has_begun():
             raise
-    _warn_if_repeated(context, agent)
+    if job.agents.in_pool:  # Elsewhere, a script that ends without training is always an error.
+        _refuse_if_repeated(context, agent)
 
 
-def _warn_if_repeated(context: ScriptContext, agent: GroupAgent) -> None:
+def _refuse_if_repeated(context: ScriptContext, agent: GroupAgent) -> None:
     has_others = (context.job.agents.num_requested or context.job.num_ranks) > 1
     if has_others and not (agent.has_begun() or script_sigterm.was_delivered):
-        agent.warn(REPEATED_WARNING)
+        raise JobError(REPEATED_ERROR)
 
 
 @contextmanager

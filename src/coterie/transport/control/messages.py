@@ -439,6 +439,14 @@ class IndexMiscounted(WireMessage):
     affects_training: bool  # It counts the steps of the run, or the learning rate has followed it.
 
 
+class MainWorkMissed(WireMessage):
+    """The main process was lost where the script may have left work to it, such as saving."""
+
+    kind: Literal["main-work-missed"] = "main-work-missed"
+    agent: str
+    step: Count
+
+
 class MovePrepared(WireMessage):
     """The response to `PrepareMove`."""
 
@@ -787,6 +795,7 @@ AgentMessage = Annotated[
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
     | IndexMiscounted | StepLoss | MovePrepared | ScriptBarriers | WeightsUsed
+    | MainWorkMissed
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
     | FileOffer | CodeRaised | EpochOrder | BatchDivision | ChunksHeld,
     _BY_KIND,

@@ -17,10 +17,11 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from coterie.machine.dependencies.patching import patched
 from coterie.scripts.file_layer import Calls, Policy, absolute_path, intercept
 from coterie.scripts.user_loop.state.script_variables import is_own_frame
+from coterie.scripts.write_watcher import is_unwatched
 
+_PASSED_ON_BY = ("coterie", "subprocess")
 _remove = os.remove
 
 
@@ -116,8 +117,8 @@ class QuietScript:
             os.dup2(sink.fileno(), file.fileno(), inheritable=file.fileno() <= 2)
 
     def _path(self, file: Any) -> str:
-        """Return the absolute path, or "" for a descriptor and within a loader's worker."""
-        return absolute_path(file) if os.getpid() == self._pid else ""
+        """Return the absolute path, or "" for a descriptor, a loader's worker and Coterie."""
+        return absolute_path(file) if os.getpid() == self._pid and not is_unwatched() else ""
 
     def _is_protected(self, path: str) -> bool:
         is_new = any(str(each) in self._created for each in (path, *Path(path).parents))
@@ -136,7 +137,7 @@ class QuietScript:
     def _open(self, original: Any, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
         if "r" in mode or options.get("opener") or not (path := self._path(file)):
             return original(file, mode, *args, **options)
-        if self._may_write(path, "w" in mode, _is_called_by_script()):
+        if self._may_write(path, "w" in mode, is_called_by_script()):
             opened = original(file, mode, *args, **options)
             if os.path.isfile(path):
                 self._files[opened] = path
@@ -179,10 +180,10 @@ class QuietScript:
             original(path, *args, **options)
 
 
-def _is_called_by_script() -> bool:
+def is_called_by_script() -> bool:
+    """Return whether the user's code makes the call that is being handled, and not a library."""
     frame = sys._getframe()
-    layer = (__name__, intercept.__module__, patched.__module__)
-    while frame.f_back and frame.f_globals.get("__name__") in layer:
+    while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] in _PASSED_ON_BY:
         frame = frame.f_back
     return is_own_frame(frame)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import errno
+import mmap
 import os
 import sys
 import time
@@ -12,7 +13,8 @@ from contextlib import suppress
 from os import symlink  # While a script catches up, `os.symlink` would mark the folder as new.
 from typing import Any
 
-from coterie.runs.folder.written_files import timestamp_ns
+from coterie.machine.files.open_files import flush_open_files
+from coterie.runs.folder.written_files import new_record, timestamp_ns
 from coterie.scripts.file_layer import Calls, Policy, intercept
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, KeptFiles
 from coterie.scripts.ranks.restore.logs import log_ends, rewind_logs
@@ -39,7 +41,7 @@ class ReplayedFiles:
         self._earlier = self._names()
         self._quiet = None
         if is_resumed:
-            self._quiet = QuietScript(lambda p: not is_unwatched() and bool(watcher.name_of(p)))
+            self._quiet = QuietScript(lambda path: bool(watcher.name_of(path)))
             self._quiet.protect_files()
 
     def _mkdir(self, make: Any, path: Any, *args: Any, **options: Any) -> None:
@@ -60,10 +62,21 @@ class ReplayedFiles:
             self.folders.setdefault(key, []).append(name)
 
     def _remove_links(self) -> None:
-        for path in filter(os.path.islink, map(self._files.project.joinpath, self.links)):
-            if self.is_main():  # The main process may still need them when another agent ends.
-                sys.audit("coterie.remove_link", path)  # A queued job names the files that use it.
-                path.unlink()
+        """Remove the links, except those that the paths in the script's files need."""
+        files = self._files
+        if not self.is_main():  # The main process may still need them when another agent ends.
+            return
+        for name in self.links:
+            if not (path := files.project / name).is_symlink():
+                continue
+            flush_open_files()
+            with unwatched():
+                if any(_mentions(each, path.name) for each in files.paths()):
+                    target = self._name_of(os.path.realpath(path))
+                    files.records.put(new_record(name, "link", target=target))
+                    continue
+            sys.audit("coterie.remove_link", path)  # A queued job also searches compressed files.
+            path.unlink()
 
     def _names(self) -> list[str]:
         with unwatched():
@@ -93,3 +106,13 @@ class ReplayedFiles:
                 KeptFiles(folder, files.project).keep(files.project / name)
                 (files.project / name).unlink()
         return sorted({*self._names()} - {*self._earlier, *saved["names"]}) if saved else []
+
+
+def _mentions(path: str, word: str) -> bool:
+    with (
+        suppress(OSError, ValueError),  # An empty file cannot be mapped.
+        open(path, "rb") as file,
+        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data,
+    ):
+        return data.find(os.fsencode(word)) >= 0
+    return False

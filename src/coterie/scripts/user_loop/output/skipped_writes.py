@@ -4,15 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from coterie.runs.folder.written_files import folder_of
-from coterie.scripts.write_watcher import current_watcher, unwatched
-from coterie.transport.fetch.shared_folder import name_files
-
-SKIPPED_WARNING = (
-    "The main process on {agent} was lost after step {step}, where the script has asked which "
-    "process is the main one. No other agent repeats what only that process does there, so a file "
-    "may be missing or outdated. Check {places}."
-)
+from coterie.transport.control.messages import MainWorkMissed
 
 
 class SkippedWrites:
@@ -31,21 +23,11 @@ class SkippedWrites:
         """Note that the main process has caught up, because it hands over its role."""
         self._left_to = None
 
-    def warning(self, members: Sequence[str], committed_round: int) -> str:
-        """Return a warning once, if this agent succeeds a main process that got no further."""
+    def missed_work(self, members: Sequence[str], committed_round: int) -> MainWorkMissed | None:
+        """Return a message once, if this agent succeeds a main process that got no further."""
         if self._left_to is None or not members or self._left_to[0] in members:
-            return ""
+            return None
         (agent, asked_round, step), self._left_to = self._left_to, None
         if members[0] != self._name or committed_round > asked_round:
-            return ""
-        return SKIPPED_WARNING.format(agent=agent, step=step, places=_places())
-
-
-def _places() -> str:
-    """Name the folders in which the script has saved so far, and its files outside of those."""
-    watcher = current_watcher()
-    with unwatched():
-        records = watcher.files.records.all().values() if watcher else ()
-    names = [each.name for each in records if each.state in ("open", "finished", "unfinished")]
-    places = {f"{name.partition('/')[0]}/" if folder_of(name) else name for name in names}
-    return name_files(places) or "the files that the script saves there"
+            return None
+        return MainWorkMissed(agent=agent, step=step)

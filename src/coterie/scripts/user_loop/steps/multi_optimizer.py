@@ -40,10 +40,10 @@ UNPREPARED_ERROR = (
     "train different weights. Pass every optimizer to me.prepare, and use the objects that it "
     "returns."
 )
-UNSHARED_WARNING = (
+UNSHARED_ERROR = (
     "The script trains parameters with {name} that are not in the model or optimizer passed to "
-    "me.rollouts, so each agent keeps its own. To share them, put all networks into one "
-    "nn.ModuleList and pass that as the model."
+    "me.rollouts, so each agent would train its own. Put all networks into one "
+    "nn.ModuleList, and pass that as the model."
 )
 
 
@@ -226,11 +226,8 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
 class OtherOptimizers:
     """Checks each step that an optimizer takes in the script's thread."""
 
-    def __init__(
-        self, get_loop: Callable[[], ScriptLoop | None], warn: Callable[[str], None]
-    ) -> None:
+    def __init__(self, get_loop: Callable[[], ScriptLoop | None]) -> None:
         self._get_loop = get_loop
-        self._warn = warn
         self._thread = get_ident()
         self._num_calls_before = 0
         self._first_batches = weakref.WeakKeyDictionary[Optimizer, int]()
@@ -268,6 +265,6 @@ class OtherOptimizers:
         )
         if isinstance(loop.optimizer, SteppedByScript):
             if has_own_weights:
-                self._warn(UNSHARED_WARNING.format(name=name))
+                raise JobError(UNSHARED_ERROR.format(name=name))
         elif has_own_weights or any(id(p) in shared for p in stepped):
             raise JobError(UNPREPARED_ERROR.format(name=name))
