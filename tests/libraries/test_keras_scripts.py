@@ -42,7 +42,7 @@ def plain_run(folder, **options):
 
 
 def assert_same_results(runs):
-    runs.assert_equal("weights", "optimizer", "best", "history")
+    runs.assert_equal("weights", "optimizer", "best", "history", "predictions")
     tables = (each / "log.csv" for each in (runs.plain, runs.shared))
     np.testing.assert_allclose(*(np.genfromtxt(each, delimiter=",") for each in tables), 1e-4)
 
@@ -77,7 +77,7 @@ def test_two_fits_give_the_plain_results_although_agents_die_and_return(tmp_path
 )
 def test_variants_give_the_plain_results(tmp_path, options):
     runs = plain_run(tmp_path, **options)
-    screen = runs.run_shared("--exact", num_agents=2)
+    screen = runs.run_shared("--set", "agents.use_all=true", num_agents=2)
     assert ("One agent computes each gradient" in screen) == (options["model"] != "float16")
     assert_same_results(runs)
 
@@ -86,9 +86,8 @@ def test_variants_give_the_plain_results(tmp_path, options):
 @processes
 def test_a_run_resumes_in_its_second_fit(tmp_path):
     runs = plain_run(tmp_path, num_fits=2, workers=1, stop_at=8)
-    first = runs.run_shared("--exact", "--set", "until.steps=20", num_agents=2)
-    second = runs.run_shared("--exact", "--resume", "--set", "until.steps=999", num_agents=2)
-    assert ["between two calls" in " ".join(s.split()) for s in (first, second)] == [False, True]
+    runs.run_shared("--exact", "--set", "until.steps=20", num_agents=2)
+    runs.run_shared("--exact", "--resume", "--set", "until.steps=999", num_agents=2)
     assert_same_results(runs)
 
 
@@ -139,7 +138,7 @@ def test_a_model_that_relates_its_samples_keeps_whole_batches(build, obstacle):
     state = KerasState(KerasNet(model))
     before = state.read()
     x = torch.arange(36.0).view(6, 3, 2).sin()
-    found = find_obstacle(model, x, (), state.isolate)
+    found = find_obstacle(model, x, state.isolate)
     assert obstacle in found if obstacle else not found
     assert all(map(torch.equal, before["tensors"], state.read()["tensors"]))
     assert torch.equal(before["random"]["torch"][0], torch.get_rng_state())
@@ -338,7 +337,8 @@ with patch.multiple(np.random, seed=None, set_state=None):
 
 
 @pytest.mark.parametrize("draws", [False, True])
-def test_a_draw_of_tf_data_that_a_step_undoes_is_reported(run_script, monkeypatch, draws):
+def test_a_draw_of_tf_data_that_a_step_undoes_is_refused(run_script, monkeypatch, draws):
+    monkeypatch.setattr(GroupAgent, "end_by", lambda *_: False)
     end_step = SharedSteps.end_step
 
     def prefetch_and_end_step(self):
@@ -348,7 +348,7 @@ def test_a_draw_of_tf_data_that_a_step_undoes_is_reported(run_script, monkeypatc
     monkeypatch.setattr(SharedSteps, "end_step", prefetch_and_end_step)
     monkeypatch.setattr("coterie.scripts.adapters.keras.patches.is_tf_data", lambda data: True)
     report = run_script("fit(build(tf.keras.layers.Dropout(0.5)))")
-    assert report.startswith(ENDED_LINE)
+    assert report.startswith(ENDED_LINE) != draws
     assert ("while it prefetches" in report) == draws
 
 
@@ -366,11 +366,12 @@ def test_an_installed_tensorflow_gets_data_but_no_values_of_the_model(run_script
 @pytest.mark.parametrize(
     "change", ["model = build()", "model.add(Dense(2)); model.compile(loss='mse')"]
 )
-def test_another_model_trains_alone_with_a_warning(run_script, change):
+def test_another_model_trains_alone(run_script, change):
     text = f"fit(model := build()); {change}; fit(model); assert model.optimizer.iterations > 0"
     report = run_script(text, num_agents=2)
     assert report.startswith(ENDED_LINE)
     assert "From train.py:8 on, each agent trains alone" in report
+    assert "DataWarning" not in report
 
 
 def test_a_script_that_imports_torch_keeps_its_own_imports(run_script):

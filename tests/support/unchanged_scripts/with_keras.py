@@ -58,7 +58,7 @@ model = (OwnStep if kind == "custom" else keras.Sequential)([keras.Input((5, 4))
 loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
 data = {"x": x, "y": y, "sample_weight": weights, "batch_size": 12}
 data = {"x": Batches(workers=options["workers"])} if "workers" in options else data
-failures, histories = Failures(), []
+failures, histories, predictions = Failures(), [], []
 for stage in range(options.get("num_fits", 1)):
     base.trainable = stage + 1 == options.get("num_fits", 1)
     optimizer = keras.optimizers.Adam(0.1, **options.get("adam", {}))
@@ -75,8 +75,9 @@ for stage in range(options.get("num_fits", 1)):
     validation = x[:20], (y[:20] + 1) % 3
     history = model.fit(**data, epochs=7, validation_data=validation, callbacks=chosen, verbose=2)
     histories.append(history.history)
+    predictions.append(model.predict(x[:4], verbose=0))
 model.save("model.keras")
 result = {"weights": model.get_weights(), "optimizer": [v.numpy() for v in optimizer.variables]}
 model.load_weights("best.weights.h5")
-result |= {"best": model.get_weights(), "history": histories}
+result |= {"best": model.get_weights(), "history": histories, "predictions": predictions}
 torch.save(keras.tree.map_structure(torch.tensor, result), "result.pt")

@@ -7,7 +7,7 @@ exact for any loss, mask and sample weight, provided that the model treats its s
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -114,13 +114,11 @@ class Cut:
         return map_samples(self.take, forward(*args, **options))
 
 
-def find_obstacle(
-    model: Any, inputs: Any, ignored: Sequence[Any], isolate: Callable[[Callable[[], Any]], Any]
-) -> str:
+def find_obstacle(model: Any, inputs: Any, isolate: Callable[[Callable[[], Any]], Any]) -> str:
     """Return why a model's batches must stay whole, or "" if a test on one batch finds no reason.
 
-    The `ignored` layers run in inference mode. `isolate` calls a function, undoes its changes to
-    the model and the generators, and returns its result together with the changed values.
+    `isolate` calls a function, undoes its changes to the model and the generators, and returns its
+    result together with the changed values.
     """
     size = num_samples(inputs)
 
@@ -129,9 +127,7 @@ def find_obstacle(
             outputs = model(map_samples(torch.clone, inputs), training=True)
         return outputs if is_cut else map_samples(cut.take, outputs)
 
-    with torch.no_grad(), ExitStack() as stack:
-        for layer in ignored:
-            stack.enter_context(wrapping(layer, "forward", _run_for_inference))
+    with torch.no_grad():
         for cut in (Cut(slice(0, size // 3), size), Cut(slice(size // 3, size), size)):
             expected = isolate(partial(predict, cut, False))
             if len(model.losses) > sum(w.regularizer is not None for w in model.trainable_weights):
@@ -146,10 +142,6 @@ def find_obstacle(
             if not is_same:
                 return "a part of a batch gave other predictions or states than the whole in a test"
     return ""
-
-
-def _run_for_inference(forward: Callable[..., Any], *args: Any, **options: Any) -> Any:
-    return forward(*args, **options | {"training": False})
 
 
 def _is_close(expected: Tensor, found: Tensor, dtype: str) -> bool:

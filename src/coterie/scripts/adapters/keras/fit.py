@@ -13,12 +13,12 @@ from base64 import b85decode, b85encode
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 import torch
 
-from coterie.errors import TrainingError
+from coterie.errors import JobError, TrainingError
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.scripts.adapters.keras.cuts import wrapping
 from coterie.scripts.adapters.keras.state import as_plain
@@ -29,11 +29,11 @@ from coterie.scripts.user_loop.move_obstacles import LoopStatus
 
 T = TypeVar("T")
 NUM_KEPT_RANDOM_STATES = 100  # of the newest epochs, since a pass over the data may span several
+MAX_KEPT_BYTES = 256 << 20  # for the final weights of the second and later calls of `fit`
 BACKUP_WARNING = "`BackupAndRestore` is ignored. To continue an interrupted run, use --resume."
-LATER_WEIGHTS_WARNING = (
-    "After a failure, a join or a resume, the code between two calls of `fit` ran with the weights "
-    "of a later step. If it evaluates, predicts or reads weights, its results differ from those of "
-    "an uninterrupted run. Use the history that `fit` returns, or give each `fit` its own run."
+LATER_WEIGHTS_ERROR = (
+    "The script uses its model after call {number} of `fit`, whose weights the run no longer has. "
+    "Replace the calls with one `fit` that has callbacks, or give each `fit` its own run."
 )
 OTHER_EPOCH_ERROR = (
     "The script begins epoch {epoch} at step {number:,}, unlike the run that it continues. Do not "
@@ -54,6 +54,8 @@ class KerasFit:
         self._has_stepped = False  # in this epoch
         self._is_interrupted = False  # whether the run has ended within this epoch
         self._csv_files: list[tuple[Path, Path, int]] = []
+        self._final_weights: list[torch.Tensor] | None = None  # of the last call
+        self._refusals = ExitStack()  # while the model has the weights of a later call
 
     @property
     def is_catching_up(self) -> bool:
@@ -69,10 +71,12 @@ class KerasFit:
         """Share the steps of one call of `fit`, and yield the callbacks to call it with."""
         kinds = sys.modules["keras"].callbacks
         self._me = me
+        me.has_main_code = False  # Every agent runs the callbacks and saves.
         self._model = model
+        self.share_final_weights()
+        if self.steps is not None:
+            self.steps.progress.reload_weights()
         self._num_fits += 1
-        if self.steps is not None and self.steps.shared.is_behind:
-            me.warn(LATER_WEIGHTS_WARNING)
         self._is_custom = overrides(model, "train_step")
         self._callbacks = [c for c in callbacks if not isinstance(c, kinds.BackupAndRestore)]
         if len(self._callbacks) < len(callbacks):
@@ -95,7 +99,31 @@ class KerasFit:
             yield [self._first, *self._callbacks, last]
         self._is_interrupted = False
         if self.steps is not None:
-            self.steps.progress.reload_weights()
+            self._end_fit(self.steps)
+
+    def share_final_weights(self) -> None:
+        """Keep the last call's weights for returning scripts, now that more training follows."""
+        self._refusals.close()
+        if self._final_weights is not None:
+            self._agreed[f"weights {self._num_fits}"] = self._final_weights
+        self._final_weights = None
+
+    def _end_fit(self, steps: KerasSteps) -> None:
+        """Give the code that follows this call the weights with which the call has ended."""
+        steps.progress.reload_weights()
+        weights = [each.value for each in self._model.weights]
+        kept = self._agreed.get(f"weights {self._num_fits}")
+        if self.is_catching_up and kept is not None:
+            for own, values in zip(weights, kept, strict=True):
+                own.data.copy_(values)
+        elif steps.shared.is_behind:
+            for name in ("forward", "get_weights"):
+                self._refusals.enter_context(wrapping(self._model, name, self._refuse))
+        elif (self._num_fits - 1) * sum(each.nbytes for each in weights) <= MAX_KEPT_BYTES:
+            self._final_weights = [each.detach().to("cpu", copy=True) for each in weights]
+
+    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
+        raise JobError(LATER_WEIGHTS_ERROR.format(number=self._num_fits))
 
     def _agree(self, key: str, value: T) -> T:
         if self.steps is not None and key not in self._agreed and not self.is_catching_up:

@@ -24,13 +24,10 @@ from coterie.scripts.write_watcher import writing
 
 Original = Callable[..., Any]
 LIBRARY = Library("keras", (3, 14))
-ALONE_WARNING = (
-    "From {place} on, each agent trains alone, because agents share only the calls of `fit` for "
-    "one model with the same layers. To share this training too, give it a run of its own."
-)
-UNSAVED_WARNING = (
-    "The run's checkpoints and last weights hold only the first model, which ends at step "
-    "{number:,}. To keep what is trained from {place} on, call `model.save` in the script."
+ALONE_LINE = (
+    "From {place} on, each agent trains alone as under plain Python, because agents share only the "
+    "calls of `fit` for one model with the same layers. The run's checkpoints hold only the first "
+    "model. To share this training too, give it a run of its own."
 )
 
 
@@ -55,10 +52,9 @@ def _continue_alone(script: AdaptedScript, row: str, detail: str) -> None:
     if fit.steps is None and not script.context.job.agents.in_pool:
         offer_plain_run(script.me)
         raise JobError(unsupported(f"keras/{row}", detail))
-    if fit.steps is not None and not script.me.is_alone:
-        script.me.warn(ALONE_WARNING.format(place=script_place()))
     if fit.steps is not None:
-        script.me.warn(UNSAVED_WARNING.format(place=script_place(), number=fit.steps.shared.number))
+        fit.share_final_weights()  # This training may change the layers of the first model.
+        script.me.print(ALONE_LINE.format(place=script_place()))
     fit.is_alone = True
     script.continue_alone()
 

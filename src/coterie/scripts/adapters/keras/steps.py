@@ -45,14 +45,10 @@ from coterie.scripts.user_loop.steps.script_calls import wrap_backward
 from coterie.tasks.keras import keras_layers
 
 NUM_CHECKED_VALUES = 4096  # of each tensor in a batch
-WHOLE_WARNING = "One agent computes each gradient, because {obstacle}. More agents add no speed."
-NORM_WARNING = (
-    "BatchNormalization uses each agent's part of a batch, so the result only approximates that of "
-    "one machine. Use --exact to keep batches whole."
-)
-PREFETCH_WARNING = (
+WHOLE_LINE = "One agent computes each gradient, because {obstacle}. More agents add no speed."
+PREFETCH_ERROR = (
     "`tf.data` draws from PyTorch's global generator while it prefetches. Each step restores that "
-    "generator, so some random numbers repeat. Use `tf.random` or a `torch.Generator` of your own."
+    "generator, so random numbers would repeat. Use `tf.random` or a `torch.Generator` of your own."
 )
 INPUTS_PROBLEM = "The agents' batches have other inputs, as after augmentation without a seed."
 BATCHES_ERROR = (
@@ -153,7 +149,7 @@ class KerasSteps(Optimizer):
             is_comparable = group is not None and group == self._computing_group()
             before = self.progress.script_random["torch"][0]
             if is_comparable and not before.equal(torch.get_rng_state()):
-                self._me.warn(PREFETCH_WARNING)
+                raise JobError(PREFETCH_ERROR)
         return result
 
     def _computing_group(self) -> int | None:
@@ -228,17 +224,15 @@ class KerasSteps(Optimizer):
         if check.problem:
             return False
         kind = sys.modules["keras"].layers.BatchNormalization
-        norms = [each for each in keras_layers(model) if isinstance(each, kind) and each.trainable]
         if self.progress.is_custom or overrides(model, "compute_loss"):
             obstacle = "the model has its own `train_step` or `compute_loss`"
-        elif norms and check.settings.is_exact:
-            obstacle = "--exact needs the statistics of whole batches for BatchNormalization"
+        elif any(isinstance(each, kind) and each.trainable for each in keras_layers(model)):
+            obstacle = "BatchNormalization needs the statistics of whole batches"
         else:
-            obstacle = find_obstacle(model, inputs, norms, self.progress.isolate)
+            obstacle = find_obstacle(model, inputs, self.progress.isolate)
         if obstacle:
             check.refuse(DECLARED)
-        if obstacle or norms:
-            self._me.warn(WHOLE_WARNING.format(obstacle=obstacle) if obstacle else NORM_WARNING)
+            self._me.print(WHOLE_LINE.format(obstacle=obstacle))
         return not obstacle
 
     def _holds_anywhere(self, condition: bool) -> bool:
