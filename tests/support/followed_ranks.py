@@ -15,11 +15,12 @@ from pathlib import Path
 import torch
 
 from coterie.agents.runtime.script_sigterm import script_sigterm
-from coterie.errors import CheckpointError
+from coterie.errors import CoterieError
 from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.restore import catch_up, follow, saving
 from coterie.scripts.ranks.restore.follow import following_training
+from coterie.scripts.ranks.restore.quiet import QuietScript
 from coterie.scripts.write_watcher import WriteWatcher
 from tests.support.forks import PATIENCE_S, await_exit, fork
 from tests.support.unchanged_runs import SCRIPTS
@@ -72,7 +73,7 @@ class RecordingLink:
         self.record("stop", reason)
 
     def warn(self, text):
-        self.record("skipping" if text == catch_up.SKIPPING_WARNING else "warning", text)
+        self.record("warning", text)
 
 
 @dataclass
@@ -140,6 +141,11 @@ class Attempt:
         catch_up.MAX_REPEATED_S, saving.PATIENCE_S = 0 if self.skips else 1e9, self.patience_s
         follow.MEETING_S = PATIENCE_S
         link = RecordingLink(self.folder, self.stops and not rank)
+        end_skipping = QuietScript.end_skipping
+        QuietScript.end_skipping = lambda quiet: (
+            quiet._is_skipping and link.record("skipping", True),
+            end_skipping(quiet),
+        )
         origin = {"is_restoring": bool(self.restore), "earlier_since_s": self.began_s}
         origin["strategy"] = self.strategy
         if self.restore and not rank:
@@ -157,7 +163,7 @@ class Attempt:
         try:
             with following if self.is_followed else contextlib.nullcontext():
                 runpy.run_path(str(self.script), run_name="__main__")
-        except CheckpointError as error:
+        except CoterieError as error:
             link.record("error", repr(error))
             raise
 

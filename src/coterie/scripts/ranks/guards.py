@@ -20,10 +20,8 @@ from coterie.machine.dependencies.import_hooks import after_import
 from coterie.scripts.adapters.frameworks import call_before, on_framework, on_training
 from coterie.scripts.ranks.link import AgentLink
 
-ALONE_PROBLEM = (
-    "The script takes an optimizer step without a process group, so each rank trains alone."
-)
-ALONE_REMEDY = (
+ALONE_ERROR = (
+    "The script takes an optimizer step without a process group, so each rank trains alone. "
     "Use `init_process_group` and `DistributedDataParallel`, give Lightning or Fabric the strategy "
     "`ddp` and as many devices as ranks, or use `coterie.join()` and `me.prepare`. If the script "
     "creates its group later, pass --script-mode real-ranks."
@@ -106,9 +104,8 @@ class RankGuards:
     def _check_step(self, *_: object) -> None:
         if self._has_stepped:
             return
-        if self._is_isolated:
-            if self._job.script_mode == "auto":
-                raise JobError(f"{ALONE_PROBLEM} {ALONE_REMEDY}")
-            self._link.warn(ALONE_PROBLEM)
+        # A user who has asked for real ranks gets what torchrun does, with or without a group.
+        if self._is_isolated and self._job.script_mode == "auto":
+            raise JobError(ALONE_ERROR)
         self._has_stepped = True
         self._is_on_trial = False

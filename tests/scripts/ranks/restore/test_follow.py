@@ -4,7 +4,6 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from coterie.scripts.ranks.restore import catch_up
 from tests.support.followed_ranks import Attempt, assert_same_files, write_script
 
 pytestmark = pytest.mark.processes
@@ -171,8 +170,23 @@ def test_a_finished_run_continues_from_its_weights_if_a_setting_has_changed(tmp_
     plain = Attempt(tmp_path / "plain", script, is_followed=False).succeed()
     script.write_text(script.read_text().replace("'1'", "'9'"))
     run = first.resumed(tmp_path / "run").succeed()
-    assert "did not give its weights" in run.reports("warning")[0]
+    assert not run.reports("warning")
     assert_same_files(run.cwd, plain.cwd)
+
+
+def test_a_finished_run_stops_if_a_changed_setting_has_given_it_another_average(tmp_path):
+    loop = """
+average = torch.zeros(1, 3)
+for epoch in range({}):
+    for batch in loader:
+        train(batch, {})
+        average.lerp_(net.weight.detach(), 0.1)
+"""
+    first = Attempt(tmp_path / "first", write_script(tmp_path, loop.format(1, 1))).succeed()
+    write_script(tmp_path, loop.format(2, 99))
+    run = first.resumed(tmp_path / "run").run()
+    assert "so `average` cannot be restored" in run.reports("error")[0]
+    assert_same_files(run.cwd, first.cwd)
 
 
 def test_a_script_that_loads_its_own_checkpoint_is_not_advanced_twice(tmp_path, stopped):
@@ -217,45 +231,130 @@ def test_a_value_in_an_unfinished_expression_prevents_skipping(tmp_path):
     assert "within an expression" in run.reports("error")[0]
 
 
+EPOCHS = """
+for epoch in range(4):
+    for batch in {batches}:
+        train(batch)
+        {line}
+"""
+AUGMENTED = """
+import numpy as np, random
+random.seed(0)
+def collate(rows, own=[np.random.default_rng({seed})]): return torch.stack(rows) + {noise}
+loader = DataLoader(data[:24], 4, True, collate_fn=collate, {options})
+"""
+AHEAD = "def ahead():\n yield from (b for b, _ in itertools.pairwise(b + {} for b in loader))\n"
+TRACKER = """
+import mlflow
+run = mlflow.Run()
+"""
+MLFLOW = """
+import os
+class Run: step = 0
+Run.__module__ = "mlflow.entities"
+def log_metric(run):
+    run.step += 1
+    os.write(os.open("../logged", os.O_CREAT | os.O_APPEND | os.O_WRONLY), b"x")
+"""
+LARGE = """
+from coterie.scripts.ranks.restore.capture import SizeLimits
+SizeLimits.tensor_bytes = 100
+"""
+POSTS = """
+import http.client, unittest.mock
+(link := http.client.HTTPConnection("")).sock = unittest.mock.Mock()
+"""
+
+
+def augmented(noise, seed=0, options=""):
+    return AUGMENTED.format(noise=noise, seed=seed, options=options)
+
+
+def epochs(line="pass", batches="loader"):
+    return EPOCHS.format(line=line, batches=batches)
+
+
+SKIPPED = {
+    "persistent-workers": (
+        augmented("random.random()", options="num_workers=1, persistent_workers=True") + epochs(),
+        "",
+    ),
+    "hidden-generator": (augmented("own[0].random()") + epochs(), "other batches than before"),
+    "prefetcher": (AHEAD.format(0) + epochs(batches="ahead()"), ""),
+    "random-prefetcher": (AHEAD.format("torch.rand(1)") + epochs(batches="ahead()"), "ahead"),
+    "iterator": ("n = itertools.count()" + epochs("train(batch, next(n))"), "cannot restore `n`"),
+    "large-temporary": (LARGE + epochs("large = net.weight.detach().repeat(99, 1)"), ""),
+    "large-state": (
+        LARGE + epochs("large = batch.repeat(9, 1) + (large if 'large' in globals() else 0)"),
+        "it uses",
+    ),
+    "program": (epochs("os.system('exit')"), "to another program"),
+    "server": (POSTS + epochs("link.send(b'POST / HTTP/1.1')"), "to a server"),
+}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("noise", "num_steps"), [(0.1, 36), (0.0, 36), (0.1, 12)])
-def test_other_augmentation_after_skipped_epochs_is_reported(tmp_path, noise, num_steps):
-    loop = f"""
-from coterie.scripts.ranks.restore import catch_up
-catch_up.MAX_RELOADED_S = 0
-import random
-def collate(rows): return torch.stack(rows) + {noise} * random.random()
-loader = DataLoader(data[:24], 2, True, collate_fn=collate, num_workers=1, persistent_workers=True)
+@pytest.mark.parametrize("name", SKIPPED)
+def test_steps_are_skipped_only_if_that_gives_the_saved_state(tmp_path, name):
+    loop, obstacle = SKIPPED[name]
+    script = write_script(tmp_path, loop)
+    plain = Attempt(tmp_path / "plain", script, is_followed=False).succeed()
+    first = Attempt(tmp_path / "first", script, until={"steps": 14}).succeed()
+    run = first.resumed(tmp_path / "run", skips=True).run()
+    if obstacle:
+        assert "SkippingFailed" in run.reports("error")[0]
+        assert obstacle in run.reports("error")[0]
+        run = first.resumed(tmp_path / "repeated").run()
+    assert run.codes == [0, 0], run.output[-1500:]
+    assert not run.reports("warning")
+    assert_same_files(run.cwd, plain.cwd)
+
+
+def test_a_tracker_gets_no_metrics_of_skipped_steps(tmp_path):
+    (tmp_path / "mlflow.py").write_text(MLFLOW)
+    loop = (
+        "import sys\nsys.path.insert(0, '..')" + TRACKER + epochs("rank or mlflow.log_metric(run)")
+    )
+    first = Attempt(tmp_path / "first", write_script(tmp_path, loop), until={"steps": 14}).succeed()
+    run = first.resumed(tmp_path / "run", skips=True).succeed()
+    assert not run.reports("warning")
+    assert len((tmp_path / "logged").read_text()) == 24
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("skips", [False, True])
+def test_unseeded_augmentation_continues_but_an_unseeded_order_stops(tmp_path, skips):
+    order = """
+class Order(torch.utils.data.Sampler):
+    def __iter__(self): return iter(np.random.default_rng().permutation(48)[:24].tolist())
+    def __len__(self): return 24
+loader = DataLoader(data, 4, sampler=Order())
+"""
+    for name, set_up in {"augmentation": "", "order": order}.items():
+        script = write_script(tmp_path, augmented("own[0].random()", None) + set_up + epochs())
+        first = Attempt(tmp_path / name, script, until={"steps": 14}).succeed()
+        run = first.resumed(tmp_path / f"{name}-again", skips=skips).run()
+        assert not run.reports("warning")
+        assert all(run.codes) == bool(set_up)
+        assert all("draws other samples" in each for each in run.reports("error"))
+
+
+@pytest.mark.slow
+def test_a_repeated_call_of_a_program_replaces_no_result(tmp_path):
+    loop = """
 for epoch in range(4):
     for batch in loader:
         train(batch)
+    if rank == 0:
+        torch.save(net.state_dict(), "last.pt")
+        os.system(f"cp last.pt epoch-{epoch}.pt")
 """
-    script = write_script(tmp_path, loop)
-    first = Attempt(tmp_path / "first", script, until={"steps": num_steps}).succeed()
-    run = first.resumed(tmp_path / "run", skips=True).succeed()
-    is_seen = noise and num_steps > 12  # The first batch of the first epoch is always the same.
-    expected = catch_up.OTHER_DATA_WARNING if is_seen else catch_up.WORKERS_WARNING
-    assert {*run.reports("warning")} == {expected}
-
-
-@pytest.mark.slow
-def test_a_prefetcher_that_was_ahead_of_the_checkpoint_is_reported(tmp_path):
-    loop = """
-def ahead():
-    yield from (batch for batch, _ in itertools.pairwise(loader))
-for epoch in range(4):
-    for batch in ahead():
-        train(batch)
-"""
-    first = Attempt(tmp_path / "first", write_script(tmp_path, loop), until={"steps": 8}).succeed()
-    run = first.resumed(tmp_path / "run", skips=True).succeed()
-    assert catch_up.READ_AHEAD_WARNING in run.reports("warning")
-
-
-def test_state_that_cannot_be_stored_is_named(tmp_path):
-    first = Attempt(tmp_path / "first", until={"steps": 8}).succeed(hidden=True)
-    run = first.resumed(tmp_path / "run", skips=True).succeed(hidden=True)
-    assert "could not restore `hidden`." in run.reports("warning")[0]
+    script = write_script(tmp_path, "rank or torch.save(0, 'first.pt')" + loop)
+    plain = Attempt(tmp_path / "plain", script, is_followed=False).succeed()
+    first = Attempt(tmp_path / "first", script, until={"steps": 14}).succeed()
+    run = first.resumed(tmp_path / "run").run()
+    assert not run.reports("error")
+    assert_same_files(run.cwd, plain.cwd)
 
 
 @pytest.mark.slow

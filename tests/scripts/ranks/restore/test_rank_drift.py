@@ -27,7 +27,7 @@ DEFAULTS = {"are_unlike": 1, "has_other_peft": 0, "is_deterministic": 0, "factor
     ("settings", "is_realigned", "warning"),
     [
         ({}, True, ""),
-        ({"factor": 1.001}, False, "The weights of rank 1 differ from those of rank 0"),
+        ({"factor": 1.001, "are_unlike": 0}, False, ""),
         ({"are_unlike": 0, "has_other_peft": 1}, False, "has peft 0.19.0"),
         ({"is_deterministic": 1}, False, "can drift apart by rounding"),
     ],
@@ -38,3 +38,10 @@ def test_only_rounding_is_undone(tmp_path, settings, is_realigned, warning):
     weights = [torch.load(attempt.cwd / f"result-{rank}.pt")["weight"] for rank in (0, 1)]
     assert torch.equal(*weights) == is_realigned
     assert [warning in each for each in {*attempt.reports("warning")}] == [True] * bool(warning)
+
+
+def test_a_larger_difference_between_unlike_machines_stops_the_run(tmp_path):
+    script = write_script(tmp_path, LOOP.format(**DEFAULTS | {"factor": 1.001}))
+    attempt = Attempt(tmp_path / "run", script, every_s=0.0).run()
+    assert "the weights of rank 1 differ from those of rank 0" in attempt.reports("error")[0]
+    assert attempt.reports("snapshot")[-1]["step"] <= 6

@@ -10,6 +10,7 @@ import contextlib
 import copy
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable
 from pathlib import Path
 from types import CellType, FunctionType
 from typing import Any
@@ -53,6 +54,8 @@ class Assignment:
         start = present.start or State()
         self.lost: list[str] = []  # the paths of values that could not be restored
         self.replaced: set[str] = set()  # the names and keys that now refer to other objects
+        self.stand_in: Callable[[str], Any] | None = None  # creates a substitute for a lost value
+        self._first_paths = start.nodes.keys()
         self._present = present
         self._device = device
         self._originals = start.identities
@@ -73,7 +76,8 @@ class Assignment:
         try:
             if kind == "opaque":
                 is_shared = is_borrowed and type_name(value) == name
-                self.lost += [path] * (path in self._changed and not (is_equal or is_shared))
+                if path in self._changed and not (is_equal or is_shared):
+                    value = self._lose(path, value)
             elif kind in ("scalar", "number", "path", "alias"):
                 value = self._immutable(kind, name, content)
             elif kind != "ignored":
@@ -89,6 +93,15 @@ class Assignment:
         if old is not MISSING and value is not old and not is_equal:
             self.replaced.add(path.rpartition(SEPARATOR)[2].strip("[]"))
         self._restored[path] = value
+        return value
+
+    def _lose(self, path: str, value: Any) -> Any:
+        """Note a value that cannot be restored, or replace it if nothing else can refer to it."""
+        is_passing = value is MISSING or isinstance(value, Tensor | np.ndarray)
+        is_new = path not in self._first_paths and not path.startswith(TRAINED)
+        if self.stand_in is not None and is_passing and is_new:
+            return self.stand_in(path)
+        self.lost.append(path)
         return value
 
     def _immutable(self, kind: str, name: str, content: Any) -> Any:

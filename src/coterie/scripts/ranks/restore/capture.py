@@ -33,6 +33,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from coterie.debug_log import log_fallback
 from coterie.errors import CheckpointError
 from coterie.scripts.ranks.restore.generators import GENERATOR_TYPES, read_generator
+from coterie.scripts.ranks.restore.unrestored import Unrestored
 from coterie.scripts.user_loop.state.script_variables import is_own_module
 from coterie.training.serialization import bytes_of
 
@@ -46,7 +47,10 @@ SEQUENCES = (list, tuple, deque, set, frozenset)
 _HOOKS = frozenset(name for name in vars(nn.Module()) if "hook" in name)
 _OPEN_TYPES = (SimpleNamespace, Namespace, Sampler, Dataset)
 _STATELESS_TYPES = (io.IOBase, ModuleType, logging.Logger, contextlib.nullcontext)
-_STATELESS_PACKAGES = ("coterie.", "tqdm.")
+_STATELESS_PACKAGES = (
+    *("coterie.", "tqdm.", "rich.", "torch.utils.tensorboard.", "tensorboardX.", "wandb."),
+    *("mlflow.", "comet_ml.", "clearml.", "neptune.", "aim.", "swanlab.", "trackio."),
+)
 _PRINTABLE_TYPES = (enum.Enum, range, complex, itertools.count, torch.dtype)
 _CHOSEN_ATTRIBUTES = {
     DistributedDataParallel: ("module", "require_forward_param_sync", "training"),
@@ -145,6 +149,8 @@ class Capture:
             return "number", [value.dtype.str, value.item()]
         if issubclass(cls, PurePath):
             return "path", str(value)
+        if cls is Unrestored:
+            return "opaque", None
         if issubclass(cls, _PRINTABLE_TYPES):
             return "opaque", repr(value)
         is_stateless = issubclass(cls, _STATELESS_TYPES) or is_foreign_wrapper(value)
@@ -236,7 +242,7 @@ def is_dense(tensor: Tensor) -> bool:
 
 
 def is_foreign_wrapper(value: object) -> bool:
-    """Return whether a value is a progress bar, or one of Coterie's own objects."""
+    """Return whether a value is a progress bar, a tracker, or one of Coterie's own objects."""
     return str(type(value).__module__).startswith(_STATELESS_PACKAGES)
 
 

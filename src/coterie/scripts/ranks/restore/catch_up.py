@@ -2,25 +2,32 @@
 
 A short training is repeated, which also rebuilds state that cannot be stored. A long one is
 skipped: the loop runs for the first step and the last batch of each epoch, so that the script still
-does whatever depends on the epoch, such as replacing its optimizer.
+does whatever depends on the epoch, such as replacing its optimizer. If skipping does not provably
+lead to the saved state, all ranks start again and repeat their steps.
 """
 
 from __future__ import annotations
 
 import copy
 import gc
+import math
 import weakref
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from coterie.errors import CheckpointError
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.assign import MISSING, Assignment
-from coterie.scripts.ranks.restore.capture import TRAINED, Capture, SizeLimits, State
-from coterie.scripts.ranks.restore.generators import write_generator
+from coterie.scripts.ranks.restore.capture import TRAINED, Capture, State
+from coterie.scripts.ranks.restore.generators import (
+    global_generators,
+    read_generator,
+    write_generator,
+)
 from coterie.scripts.ranks.restore.loops import (
     finished_loops,
     holds_results,
@@ -36,47 +43,28 @@ from coterie.scripts.ranks.restore.script_state import ScriptState
 from coterie.scripts.ranks.restore.snapshots import Beginning, RankRecord, StoredSnapshot
 
 MAX_REPEATED_S = 30.0
-MAX_RELOADED_S = 600.0  # Persistent workers must load every batch to reach their random state.
 MAX_NAMES = 8
+MAX_END_DISTANCE = 0.01  # of the weights' norm. GPUs do not repeat their steps bit for bit.
 
 REPEATING_WARNING = (
     "Coterie cannot skip the finished batches of this script, so it repeats {num:,} steps without "
-    "showing their output. To restart faster, take the batches from one loader in a `for` "
-    "statement, or let the script load its own checkpoint."
-)
-SKIPPING_WARNING = (
-    "The script passes over its finished epochs with its output hidden and its files protected. "
-    "Ignore any metrics that it sends to a tracker for those epochs."
+    "showing their output. To restart faster, let the script load its own checkpoint, or take the "
+    "batches from one loader in a `for` statement and keep its state in numbers and tensors."
 )
 HANDED_OVER_WARNING = (
     "The script has loaded its own checkpoint, and passes on from there to Coterie's checkpoint of "
     "step {num:,}, with its output hidden and its files protected. `--restore-from script` would "
     "keep it at its own."
 )
-LOST_WARNING = (
-    "Coterie could not restore {names}. If training depends on these values, the result differs "
-    "from that of an uninterrupted run. Keep such state in numbers, tensors, or lists and dicts "
-    f"with at most {SizeLimits.num_objects:,} objects."
+OTHER_SAMPLES_ERROR = (
+    "The restarted script draws other samples than before, so it cannot continue within the epoch "
+    "of step {num:,}. Restore the data if it has changed. Otherwise, seed the generators that "
+    "shuffle it and start a new run, which can load the weights in the run folder."
 )
-OTHER_DATA_WARNING = (
-    "The restored epoch has other batches than before the restart, so samples may be repeated, "
-    "skipped or augmented differently. Keep the data unchanged, seed its random generators, and "
-    "turn off `persistent_workers`."
-)
-WORKERS_WARNING = (
-    "The loader's persistent workers have not loaded the skipped batches, so any random "
-    "augmentation in them differs from that of an uninterrupted run. To avoid this, turn off "
-    "`persistent_workers`."
-)
-READ_AHEAD_WARNING = (
-    "The script had fetched batches ahead of its checkpoint. If its prefetcher augments them "
-    "randomly, they differ from those of an uninterrupted run. To avoid this, augment in the "
-    "dataset or in the training step."
-)
-OTHER_END_WARNING = (
-    "Repeating the last steps before the checkpoint did not give its weights, because a setting "
-    "has changed or training is not deterministic. Training continues from the checkpoint's "
-    "weights and optimizer state, with the other variables of the repeated steps."
+OTHER_END_ERROR = (
+    "Repeating the last steps of the finished run gave other weights, so {names} cannot be "
+    "restored. If a setting has changed, such as a schedule that depends on the number of epochs, "
+    "keep it for the finished epochs. Otherwise, start a new run that loads the saved weights."
 )
 
 
@@ -84,8 +72,15 @@ class Diverged(BaseException):
     """The script does not do what it did before. Its `except Exception` must not hide that."""
 
 
+class Refused(BaseException):
+    """Carries a CheckpointError past the script's `except Exception`."""
+
+
 class SkippingFailed(CheckpointError):
-    """Skipping did not lead to the saved position, but repeating the finished steps may."""
+    """Skipping did not lead to the saved state, but repeating the finished steps may."""
+
+    def __init__(self, cause: str) -> None:
+        super().__init__(f"The script could not skip its finished steps, because {cause}.")
 
 
 def final_roots(training: Training) -> dict[str, Any]:
@@ -122,7 +117,7 @@ class CatchUp:
         self.beginning = Beginning(**record.beginning)
         self.state: ScriptState | None = None  # is set when the script requests its first batch
         self.is_skipping = self._has_arrived = self._is_handed_over = False
-        self._has_spared_workers = False  # whether persistent ones have left out batches
+        self._has_drawn = False  # random numbers, for the batches that were skipped
         self._training = training
         self._link = link
         self._quiet = quiet
@@ -179,7 +174,9 @@ class CatchUp:
         saved = self.record.outermost_index
         (key, start), target = self.beginning.source, self._target
         is_one_loop = (len(first), len(now)) == (1, 1) and target.key == key
-        if not (self._can_skip and is_one_loop) or self._position.num_batches.keys() != {key}:
+        # Persistent workers must load every batch to reach their random state.
+        can_leave_out = self._can_skip and not target.keeps_workers
+        if not (can_leave_out and is_one_loop) or self._position.num_batches.keys() != {key}:
             return None
         numbers = sorted({*self._position.num_batches[key], target.number})  # one for each epoch
         if saved != first[0] + len(numbers) - 1 or now[0] < first[0]:
@@ -200,9 +197,7 @@ class CatchUp:
         self.is_skipping = is_handed_over or (is_long and self._can_skip)
         if is_handed_over:
             self._link.warn(HANDED_OVER_WARNING.format(num=self.num_steps))
-        elif self.is_skipping:
-            self._link.warn(SKIPPING_WARNING)
-        elif is_long:
+        elif is_long and not self.is_skipping:
             self._link.warn(REPEATING_WARNING.format(num=self.num_steps))
         self.state = ScriptState(self._training, is_restoring=True)
         self._quiet.begin(self.beginning.unix_time_s, self.is_skipping, restored)
@@ -260,13 +255,16 @@ class CatchUp:
             return
         if (outer := outermost_iterator(batches, source.num_generators or 0)) is None:
             raise Diverged("its loop cannot be advanced")
-        reloads = source.keeps_workers and self.record.training_s <= MAX_RELOADED_S
-        if source.name != self._target.name and not reloads:
+        random_states = self._random_states()
+        if source.name != self._target.name and not source.keeps_workers:
             self._filler = next(batches.inner, MISSING)
-            self._has_spared_workers |= source.keeps_workers
         while source.num_fetched < num_wanted and next(outer, MISSING) is not MISSING:
             pass
         self._filler = MISSING
+        self._has_drawn |= random_states != self._random_states()
+
+    def _random_states(self) -> list[Any]:
+        return [*map(read_generator, global_generators(self._training.device).values())]
 
     def settle(self) -> None:
         """Load the final weights once all steps have been repeated, unless they are equal."""
@@ -276,16 +274,19 @@ class CatchUp:
         training = self._training
         training.strategy.synchronize()  # The run did so when it ended.
         if end["weights_digest"] not in (None, training.weights_digest()):
+            assert self.state is not None
+            is_far = _distance(training.model, end["weights"]) > MAX_END_DISTANCE
+            if is_far and (names := self.state.results_since(self._saved)):
+                raise Refused(CheckpointError(OTHER_END_ERROR.format(names=_listed(names))))
             training.model.load_state_dict(end["weights"], strict=False)
             roots = final_roots(training)
             saved = State(end["nodes"], end["tensors"])
             Assignment(Capture(roots), saved, training.device).restore(TRAINED, roots[TRAINED])
-            self._link.warn(OTHER_END_WARNING)
 
     def failure(self, cause: str) -> CheckpointError:
         """Return the error for a script that has not reached the saved position."""
         if self.is_skipping:
-            return SkippingFailed(f"The script could not skip its finished steps, because {cause}.")
+            return SkippingFailed(cause)
         return CheckpointError(
             f"The restarted script did not reach step {self.num_steps:,} of its checkpoint, "
             f"because {cause}. Resume with the same script, data and batch size, or start a new "
@@ -308,15 +309,22 @@ class CatchUp:
             return False
         return own.first_digest != self._previous.first_digest
 
-    def _warn_of_other_batches(self, source: LoaderPass) -> None:
-        """Warn if the batches differ from those before the restart, or may differ later on."""
+    def _check_batches(self, source: LoaderPass) -> None:
+        """Raise an exception unless the script continues with the right batches."""
         target = self._target
-        if source.first_digest != target.first_digest or self._has_other_previous_pass():
-            self._link.warn(OTHER_DATA_WARNING)
-        elif self._has_spared_workers or (self._is_handed_over and target.keeps_workers):
-            self._link.warn(WORKERS_WARNING)
-        elif self.is_skipping and target.num_generators and target.num_fetched > target.num_trained:
-            self._link.warn(READ_AHEAD_WARNING)
+        is_ahead = target.num_generators and target.num_fetched > target.num_trained
+        if self.is_skipping and is_ahead and self._has_drawn:
+            raise Diverged("it has fetched randomly augmented batches ahead")
+        if source.first_digest == target.first_digest and not self._has_other_previous_pass():
+            return
+        # If even the first step had another batch, repeating the steps would not give these either.
+        first_digests = self._training.position.first_digest, self._position.first_digest
+        if self.is_skipping and (first_digests[0] == first_digests[1] or not all(first_digests)):
+            raise Diverged("its epoch has other batches than before")
+        # Unseeded augmentation differs between any two runs, but each sample must count once.
+        has_same_samples = source.first_indices and source.first_indices == target.first_indices
+        if target.num_fetched and not has_same_samples:
+            raise Refused(CheckpointError(OTHER_SAMPLES_ERROR.format(num=self.num_steps)))
 
     def _arrive(self, source: LoaderPass) -> None:
         record = self.record
@@ -328,15 +336,13 @@ class CatchUp:
             raise Diverged("it is in another loop than before")
         if self._is_handed_over:
             self._check_hand_over(self.state, source)
-        self._warn_of_other_batches(source)
-        lost, replaced = self.state.restore(self._saved)
+        self._check_batches(source)
+        may_stand_in = self.is_skipping and not self._is_handed_over
+        lost, replaced = self.state.restore(self._saved, may_stand_in)
         if self.is_skipping and any(holds_results(each, replaced) for each in script_frames()):
             raise Diverged("it trains within an expression such as `total += train()`")
         if lost and self.is_skipping:  # Repeated steps have rebuilt those values.
-            names = [f"`{name}`" for name in lost[:MAX_NAMES]] + ["others"] * bool(lost[MAX_NAMES:])
-            if self._is_handed_over:  # The script's own checkpoint may have them.
-                raise Diverged(f"Coterie cannot restore {', '.join(names)}")
-            self._link.warn(LOST_WARNING.format(names=", ".join(names)))
+            raise Diverged(f"Coterie cannot restore {_listed(lost)}")
         source.num_trained = target.num_trained
         source.first_step = target.first_step
         training.position = self._position
@@ -344,3 +350,16 @@ class CatchUp:
         self._quiet.end_skipping()
         self.is_skipping = False
         self._has_arrived = True
+
+
+def _listed(names: list[str]) -> str:
+    shown = [f"`{name}`" for name in names[:MAX_NAMES]]
+    return ", ".join(shown + ["others"] * bool(names[MAX_NAMES:]))
+
+
+def _distance(model: nn.Module, weights: dict[str, Tensor]) -> float:
+    """Return the distance of a model's trained parameters from other weights, relative to those."""
+    named = model.named_parameters()
+    pairs = [(p.detach(), weights[n]) for n, p in named if p.requires_grad and n in weights]
+    error = math.hypot(*(float((own.cpu() - other).float().norm()) for own, other in pairs))
+    return error / (math.hypot(*(float(other.float().norm()) for _, other in pairs)) or 1.0)

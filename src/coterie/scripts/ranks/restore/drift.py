@@ -1,7 +1,8 @@
 """Keeps the weights of ranks on unlike machines together, which DDP assumes but does not check.
 
 A script may keep different weights on purpose, as with local SGD. Weights are therefore copied only
-while they differ by no more than rounding, and ranks on like machines are left alone.
+while they differ by no more than rounding, and ranks on like machines are left alone. A larger
+difference stops the run, because it may also be an amplified rounding error.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from coterie.errors import TrainingError
 from coterie.machine.dependencies.libraries import library_warning, loaded_libraries
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.capture import is_dense
@@ -21,10 +23,11 @@ from coterie.sync.drift import DriftMonitor, Replica, Verdict, pause_after_s
 from coterie.training.checksums import digest_of
 from coterie.training.sketches import describe_platform, sketch_of
 
-DIVERGED_WARNING = (
-    "The weights of {names} differ from those of {source} by more than rounding, so Coterie no "
-    "longer keeps them together. Unless that is intended, make all ranks change their weights "
-    "alike."
+DIVERGED_ERROR = (
+    "The ranks run on unlike machines, and the weights of {names} differ from those of {source} by "
+    "more than rounding. Make all ranks change their weights alike, or resume on like machines. If "
+    "the script keeps different weights on purpose, call `torch.use_deterministic_algorithms(True, "
+    "warn_only=True)`, which turns off this check."
 )
 DETERMINISTIC_WARNING = (
     "The ranks run on unlike machines, whose weights can drift apart by rounding. Coterie does not "
@@ -48,8 +51,9 @@ class DriftChecks:
         if self._are_unlike is None:
             self._are_unlike = self._compare_machines()
         began_s = time.monotonic()
-        is_continued = self._are_unlike and self._realign()
-        pause_s = pause_after_s(time.monotonic() - began_s) if is_continued else float("inf")
+        if self._are_unlike:
+            self._realign()
+        pause_s = pause_after_s(time.monotonic() - began_s) if self._are_unlike else float("inf")
         self.check_at_s = time.monotonic() + pause_s
 
     def _compare_machines(self) -> bool:
@@ -65,21 +69,20 @@ class DriftChecks:
             self.link.warn(DETERMINISTIC_WARNING)
         return are_unlike and not any(are_deterministic)
 
-    def _realign(self) -> bool:
-        """Copy the tensors that have drifted from rank 0, and return whether to check again."""
+    def _realign(self) -> None:
+        """Copy the tensors that have drifted from rank 0."""
         weights = self._weights()
         reports = self.peers.gather((digest_of(weights), sketch_of(weights)))
         replicas = {f"rank {rank}": Replica(*each) for rank, each in enumerate(reports)}
         # A new monitor accepts no more than rounding, however often a difference returns.
         verdict = DriftMonitor().judge(replicas) if replicas else Verdict("")
-        if verdict.diverged:
-            names = " and ".join(verdict.diverged)
-            self.link.warn(DIVERGED_WARNING.format(names=names, source=verdict.source))
-        indices = self.peers.scatter(lambda _: None if verdict.diverged else [*verdict.tensors])
-        for index in indices or ():
+        diverged, indices = self.peers.scatter(lambda _: ([*verdict.diverged], [*verdict.tensors]))
+        if diverged:  # The newest checkpoint then precedes the divergence.
+            source = self.peers.scatter(lambda _: verdict.source)
+            raise TrainingError(DIVERGED_ERROR.format(names=" and ".join(diverged), source=source))
+        for index in indices:
             own = weights[index]
             own.copy_(self.peers.scatter(lambda _, own=own: own))  # type: ignore[misc]
-        return indices is not None
 
     def _weights(self) -> list[Tensor]:
         # Changes through `data` leave a graph valid that the script has already built.

@@ -27,7 +27,14 @@ from coterie.scripts.interruption import Interruption
 from coterie.scripts.ranks.contract import RankLink, RankProgress, SnapshotSettings
 from coterie.scripts.ranks.restore.attendant import MEETING_S, Attendant
 from coterie.scripts.ranks.restore.capture import Capture, is_dense
-from coterie.scripts.ranks.restore.catch_up import CatchUp, Diverged, final_roots, part_for
+from coterie.scripts.ranks.restore.catch_up import (
+    CatchUp,
+    Diverged,
+    Refused,
+    SkippingFailed,
+    final_roots,
+    part_for,
+)
 from coterie.scripts.ranks.restore.epoch_start import EpochCatchUp, EpochStart
 from coterie.scripts.ranks.restore.generators import read_generator
 from coterie.scripts.ranks.restore.logs import rewind_logs
@@ -39,6 +46,7 @@ from coterie.scripts.ranks.restore.origin import (
     has_resumed_itself,
     passes_to_leave_out,
 )
+from coterie.scripts.ranks.restore.outward_calls import guard_outward_calls
 from coterie.scripts.ranks.restore.peers import Peers
 from coterie.scripts.ranks.restore.position import LoaderPass, batch_digest, order_sources
 from coterie.scripts.ranks.restore.quiet import QuietScript
@@ -53,7 +61,10 @@ from coterie.scripts.ranks.restore.snapshots import (
     read_epoch_start,
     weights_of,
 )
+from coterie.scripts.ranks.restore.unrestored import UnrestoredUse
 from coterie.scripts.ranks.strategy.attach import StrategyHooks
+from coterie.scripts.user_loop.output.program_changes import protect_from_programs
+from coterie.scripts.write_watcher import current_watcher
 from coterie.sync.real_ranks import is_plain
 from coterie.training.serialization import check_weights
 from coterie.transport.control.rank_messages import SUSPENDED
@@ -87,10 +98,6 @@ OTHER_SCRIPT_ERROR = (
     "The checkpoint belongs to a script that trains with DistributedDataParallel on a DataLoader, "
     "but the restarted script did not. Resume with the same script, or start a new run."
 )
-
-
-class _Refused(BaseException):
-    """Carries a CheckpointError past the script's `except Exception`."""
 
 
 @contextlib.contextmanager
@@ -137,6 +144,9 @@ class _Follower:
         if settings.kept_folder is not None:
             self._restart = Restart(settings, settings.kept_folder, self.training)
         self._quiet = QuietScript() if settings.is_restoring else None  # is set while restoring
+        self._guards = contextlib.ExitStack()  # while restoring
+        if settings.is_restoring:
+            self._guards.enter_context(guard_outward_calls(self._is_skipping, _diverge))
         self._passed_over: RankRecord | None = None  # in favour of the script's own checkpoint
         self._attendant = Attendant(link, self.training, self._handler_delay_s)
         self._cause = ""  # for which the state is not saved
@@ -225,6 +235,10 @@ class _Follower:
     def finish(self, error: BaseException | None) -> None:
         if self._restart is not None and self._restart.is_starting:
             self._end_while_starting(self._restart, error)
+        if isinstance(error, UnrestoredUse):
+            raise SkippingFailed(str(error)) from error
+        if isinstance(error, Refused):
+            raise error.args[0] from None
         if self._quiet is not None:
             self._end_while_restoring(error)
         elif not self._is_stopped and self.training.position.num_steps:
@@ -245,6 +259,7 @@ class _Follower:
         self.writer.close()
         if self._quiet is not None:
             self._quiet.close()
+        self._guards.close()
 
     # -- saving and stopping ----------------------------------------------------------------------
 
@@ -412,6 +427,9 @@ class _Follower:
 
     # -- restoring --------------------------------------------------------------------------------
 
+    def _is_skipping(self) -> bool:
+        return self._catch_up is not None and self._catch_up.is_skipping
+
     def _create_catch_up(self, peers: Peers, quiet: QuietScript) -> CatchUp:
         part = self._receive_snapshot(peers)
         if "start" not in part:
@@ -460,6 +478,8 @@ class _Follower:
             self._link.warn(warning)
         rewind_logs(catch_up.log_ends, Path(f"{files.kept.folder}-logs"))
         catch_up.begin(restored, is_handed_over=is_own)
+        if watcher := current_watcher():
+            self._guards.enter_context(protect_from_programs(watcher.files, lambda: True))
         if num_passes is not None:
             self.training.position.leave_out(batches.source, num_passes)
             self.before_pass(batches.source, batches.data_loader)
@@ -504,6 +524,7 @@ class _Follower:
         self._catch_up = None
         self._stored_weights = {}
         gc.unfreeze()
+        self._guards.close()
 
     def _end_while_starting(self, restart: Restart, error: BaseException | None) -> None:
         """Undo what the set-up of a script has done to earlier results, unless it has finished."""
@@ -518,10 +539,10 @@ class _Follower:
                 files.begin_training(files.newest_reads())
                 return
         files.close()
-        if self._settings.is_restoring or isinstance(error, _Refused):
+        if self._settings.is_restoring or isinstance(error, Refused):
             flush_open_files()
             files.put_back(self._settings.earlier_since_s)
-        if isinstance(error, _Refused):
+        if isinstance(error, Refused):
             raise error.args[0] from None
         if isinstance(error, Exception) and self._settings.is_restoring and files.has_read_result:
             text = f"The script raised {error!r} after it had read {files.newest_read()}."
@@ -529,8 +550,8 @@ class _Follower:
 
     def _end_while_restoring(self, error: BaseException | None) -> None:
         catch_up = self._catch_up
+        is_skipping = self._is_skipping()
         self._end_restoring()
-        is_skipping = catch_up is not None and catch_up.is_skipping
         is_from_skipping = is_skipping and not isinstance(error, KeyboardInterrupt)
         if self._is_stopped or not (isinstance(error, Diverged | None) or is_from_skipping):
             return
@@ -548,7 +569,11 @@ def _refusing() -> Iterator[None]:
     try:
         yield
     except CheckpointError as error:
-        raise _Refused(error) from None
+        raise Refused(error) from None
+
+
+def _diverge(cause: str) -> NoReturn:
+    raise Diverged(cause)
 
 
 def _spans_world(wrapper: Any) -> bool:

@@ -26,7 +26,7 @@ from coterie.machine.dependencies.torch_internals import never_compiled, uncompi
 from coterie.scripts.file_layer import Calls, Policy, intercept
 from coterie.scripts.ranks.restore.capture import digest_of, is_dense
 from coterie.scripts.ranks.restore.loops import count_generators
-from coterie.scripts.ranks.restore.position import LoaderPass, Position
+from coterie.scripts.ranks.restore.position import LoaderPass, Position, noting_indices
 from coterie.scripts.ranks.strategy.base import RankStrategy
 from coterie.scripts.user_loop.state.script_variables import is_own_frame
 
@@ -65,7 +65,8 @@ class Batches:
 
     def reopen(self) -> None:
         """Begin the pass, in the order that the loader has now."""
-        self.inner = self._iterate(self.data_loader)
+        with noting_indices(self.source, self.data_loader):
+            self.inner = self._iterate(self.data_loader)
 
     def __iter__(self) -> Batches:
         return self

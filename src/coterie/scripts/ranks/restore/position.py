@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -10,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, DistributedSampler
 
+from coterie.machine.dependencies.patching import patched
 from coterie.machine.dependencies.torch_internals import tree_leaves
 from coterie.scripts.ranks.restore.capture import is_dense, sampled_digest
 from coterie.scripts.ranks.restore.generators import GENERATOR_TYPES, global_generators
@@ -30,6 +32,7 @@ class LoaderPass:
     num_generators: int | None = None  # see `count_generators`
     order: dict[str, Any] = field(default_factory=dict)  # what determined the order of the samples
     first_digest: str = ""  # of the first batch
+    first_indices: str = ""  # a digest of the indices of its samples, if they are known
     first_step: int = 0  # the number of steps before the first batch
     num_fetched: int = 0
     num_trained: int = 0
@@ -57,6 +60,7 @@ class Position:
     num_passes: dict[str, int] = field(default_factory=dict)  # by key
     # The number of batches that each training pass has yielded, by its key and number.
     num_batches: dict[str, dict[int, int]] = field(default_factory=dict)
+    first_digest: str = ""  # of the batch of the first step
     can_skip: bool = True  # whether one `for` statement at a time has consumed the batches
 
     def open_pass(self, loader: DataLoader[Any]) -> LoaderPass:
@@ -100,6 +104,8 @@ class Position:
             self.num_samples = None
         if source is None:
             return
+        if self.num_steps == 1:
+            self.first_digest = source.first_digest
         before = source.samples_in(source.num_trained)
         num_trained = source.num_trained + num_backward if num_backward else source.num_fetched
         source.num_trained = min(num_trained, source.num_fetched)
@@ -121,6 +127,28 @@ def order_sources(loader: DataLoader[Any]) -> tuple[dict[str, Any], list[Any]]:
             if issubclass(type(value), GENERATOR_TYPES):
                 generators[f"{number}.{name}"] = value
     return generators, [part for part in parts if isinstance(part, DistributedSampler)]
+
+
+@contextlib.contextmanager
+def noting_indices(source: LoaderPass, loader: DataLoader[Any]) -> Iterator[None]:
+    """Record the first batch of indices for a pass that is opened within the block."""
+
+    def note(indices: Any) -> Any:
+        if not source.first_indices:
+            with contextlib.suppress(Exception):  # A sampler may yield anything.
+                source.first_indices = sampled_digest(torch.as_tensor(indices))
+        return indices
+
+    def iterate(original: Any, sampler: Any) -> Any:
+        return map(note, original(sampler)) if sampler is own else original(sampler)
+
+    own = loader.batch_sampler
+    source.first_indices = ""
+    with contextlib.ExitStack() as stack:
+        if source.order and not isinstance(loader.dataset, torch.utils.data.IterableDataset):
+            with contextlib.suppress(AttributeError, TypeError):  # It may be None or a list.
+                stack.enter_context(patched(type(own), "__iter__", iterate))
+        yield
 
 
 def batch_digest(batch: object) -> str:

@@ -7,11 +7,15 @@ import json
 import sys
 from typing import Any
 
+from torch.amp import GradScaler
+from torch.optim.lr_scheduler import LRScheduler
+
 from coterie.scripts.ranks.restore.assign import MISSING, Assignment
 from coterie.scripts.ranks.restore.capture import SEPARATOR, TRAINED, Capture, State, child
 from coterie.scripts.ranks.restore.generators import global_generators
 from coterie.scripts.ranks.restore.loops import next_targets
 from coterie.scripts.ranks.restore.observe import Training
+from coterie.scripts.ranks.restore.unrestored import Unrestored
 from coterie.scripts.user_loop.state.script_variables import (
     ScriptVariables,
     Variable,
@@ -19,6 +23,8 @@ from coterie.scripts.user_loop.state.script_variables import (
 )
 
 GENERATORS = "<generators>"
+_FLOAT = '["scalar", "builtins.float"'
+_SETTINGS = (LRScheduler, GradScaler)
 
 
 class ScriptState:
@@ -40,11 +46,13 @@ class ScriptState:
         self._changed = set(changes.nodes)
         return changes
 
-    def restore(self, saved: State) -> tuple[list[str], set[str]]:
+    def restore(self, saved: State, may_stand_in: bool = False) -> tuple[list[str], set[str]]:
         """Assign saved changes. Return the names of the lost values and of the replaced ones."""
         roots = self._roots()
         scopes = self._scopes()
         assignment = Assignment(Capture(roots, self._start), saved, self._training.device)
+        if may_stand_in:
+            assignment.stand_in = lambda path: Unrestored(readable(path))
         for scope, values in roots.items():
             restored = assignment.restore(scope, dict(values))
             for name, value in restored.items() if scope in scopes else ():
@@ -60,6 +68,22 @@ class ScriptState:
         start = self._start.nodes
         paths = (nodes.keys() & start.keys()) - saved.nodes.keys()
         return sorted({readable(each) for each in paths if start[each].startswith('["scalar"')})
+
+    def results_since(self, saved: State) -> list[str]:
+        """Name the lasting values that have changed since a snapshot, other than counters."""
+        capture = Capture(self._roots(), self._start)
+        start = self._start.nodes
+        # Schedules do not depend on the weights, and a loss scale adapts within a few steps.
+        values = capture.values.items()
+        settings = tuple(p + SEPARATOR for p, each in values if issubclass(type(each), _SETTINGS))
+        kinds = '["tensor"', '["scalars"', '["sequence"', '["dict"', '["number"', _FLOAT
+        names = {
+            readable(path)
+            for path, node in capture.state.nodes.items()
+            if path in start and node != saved.nodes.get(path, start[path])
+            if node.startswith(kinds) and not path.startswith((TRAINED, *settings))
+        }
+        return sorted(names)
 
     def reset_numbers(self) -> None:
         """Give the script's numbers their first values, so that skipped epochs never stop early."""
