@@ -150,6 +150,8 @@ class World:
     allows_timed: bool = True  # whether the job can use rounds that end by the clock
     main_agent: str = ""  # runs a script's main process, so no plan may leave it out for speed
     num_whole_parts: int = 0  # the micro-batches in a step, if they must not be cut
+    num_step_exchanges: int = 0  # within each step, which gather the outputs of a script's model
+    step_exchange_bytes: int = 0  # of all of them
     share_slack: float = 0.0  # the fraction by which a batch's shortest sample is below average
     num_steps: float = 0.0  # of the whole run on one machine, or 0 if that is unknown
     can_limit_momentum: bool = False  # whether outer momentum can replace that of the optimizer

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from coterie.planner import exact
+from coterie.sync.parser import parse
 from tests.laws import figures, probe, saved_files
 from tests.laws.table import LOOPS, SCRIPT
 from tests.support.desk import Desk
@@ -188,7 +190,9 @@ def _judge(desk, loop, cell, plain, done, record):
         pytest.fail(f"The run ended with the exit code {done.code}.\n{_ending(done)}", False)
     trainers = {name for event in desk.of_kind("committed") for name in event["leases"]}
     strategies = dict.fromkeys(event["strategy"] for event in desk.of_kind("block"))
-    is_approximate = bool(desk.of_kind("approximate")) or (cell == "paced" and len(trainers) > 1)
+    is_approximate = len(trainers) > 1 and not all(
+        exact.is_exact(parse(each)) for each in strategies
+    )
     is_exact = not is_approximate and not loop.is_random
     how = f"{len(trainers)} trained, {'exact' if is_exact else 'near'}, {'; '.join(strategies)}"
     record(how)

@@ -1,4 +1,4 @@
-"""Under --exact, twenty losses give the plain weights with Trainer, Accelerate and Lightning."""
+"""Twenty losses give the plain weights with Trainer, Accelerate and Lightning."""
 
 from functools import partial
 
@@ -70,7 +70,8 @@ def with_trainer(loss, samples, accumulate, me):
 def test_twenty_losses_are_exact(script, name, accumulate):
     x, y = make_samples(NUM_SAMPLES)
     loss, y = with_labels(name, y)
-    assert_exact(partial(script, loss, TensorDataset(x, y), accumulate), may_cut(name, accumulate))
+    is_divided = script is not with_trainer or may_cut(name, accumulate)
+    assert_exact(partial(script, loss, TensorDataset(x, y), accumulate), is_divided)
 
 
 @pytest.mark.slow
@@ -93,15 +94,18 @@ def test_every_agent_has_the_plain_losses_and_buffers(script, accumulate, monkey
         # Trainer's loss is also called to find out how it is normalised.
         return script(loss, samples, accumulate, me), losses[-8 if script is with_trainer else 0 :]
 
-    assert_exact(train, may_cut=False)
+    assert_exact(train, may_cut=script is not with_trainer)
 
 
 @pytest.mark.parametrize("script", [with_trainer, with_accelerate])
-def test_buffers_that_are_averaged_instead_of_mirrored_are_reported(script, monkeypatch):
+def test_buffers_that_training_changes_are_those_of_one_machine(script, monkeypatch):
     plain_model, samples = make_model, TensorDataset(*make_samples(NUM_SAMPLES))
     monkeypatch.setitem(globals(), "make_model", lambda: plain_model().append(RunningPeak()))
-    (first, _), _ = run_shared(partial(script, lambda a, b, _: hardest(a, b), samples, 3))
-    assert ("changes buffers" in str(first.warnings)) == (script is with_trainer)
+    monkeypatch.setitem(globals(), "weights_of", torch.nn.Module.state_dict)
+    train = partial(script, LOSSES["mse"], samples, 3)
+    expected, ((first, _), _) = train(None), run_shared(train, exact=False)
+    torch.testing.assert_close(first.result, expected)
+    assert not first.warnings
 
 
 @pytest.mark.parametrize("loss", [hardest, torch.nn.functional.mse_loss])
@@ -133,7 +137,7 @@ def test_lightning_logs_the_plain_metrics_of_an_epoch(loss):
         trainer.fit(module, DataLoader(TensorDataset(*make_samples(NUM_SAMPLES)), STEP_SIZE // 3))
         return trainer.callback_metrics
 
-    assert_exact(train, may_cut=loss is not hardest)
+    assert_exact(train, may_cut=True)
 
 
 def make_language_model():

@@ -16,6 +16,7 @@ from tests.support.coordinator_harness import SCRIPT_JOB, make_job
 from tests.support.script_threads import STOP, group, offer, run_agents, steps
 
 STEP_SIZE, PLANNED = 12, {"a": 7, "b": 5}
+DEVICE = SimpleNamespace(max_batch=STEP_SIZE)
 NUM_STEPS = NUM_TRIAL_STEPS + 3
 NUM_SAMPLES = STEP_SIZE * NUM_STEPS - 5  # the last step is short, and so is its last micro-batch
 
@@ -44,7 +45,9 @@ class RunningPeak(torch.nn.Module):
 def run_shared(train, **settings):
     """Run one epoch of `train(me)`. Return the agents, and the block of the last step."""
     run, blocks = Run(make_job(**SCRIPT_JOB), 2, None), {}
-    run.planning = SimpleNamespace(strategy=parse("all-reduce"), replan_cause="never planned")
+    run.planning = SimpleNamespace(
+        strategy=parse("all-reduce"), requested_strategy=None, replan_cause="never planned"
+    )
 
     def divide(block):
         shares, keeps_whole = script_shares(run, PLANNED)
@@ -56,7 +59,7 @@ def run_shared(train, **settings):
         def send(self, message):
             super().send(message)
             if isinstance(message, messages.TaskReady):
-                run.membership.members[self.name] = SimpleNamespace(ready=message)
+                run.membership.members[self.name] = SimpleNamespace(ready=message, device=DEVICE)
             elif isinstance(message, messages.BatchDivision):
                 note_division(run, message)
 
@@ -89,8 +92,14 @@ def assert_exact(train, may_cut, **settings):
     return agents, block
 
 
+def advice_of(agent):
+    """Return why the agent has asked for whole micro-batches, or an empty string."""
+    divisions = (each for each in agent.sent if isinstance(each, messages.BatchDivision))
+    return next((each.advice for each in divisions if each.advice), "")
+
+
 def may_cut(name, accumulate):
-    """Return whether this one of the twenty losses is cut after the trial."""
+    """Return whether this one of the twenty losses is cut after Trainer's trial."""
     has_own_divisor = name in ("padded", "class-weights")
     return name in ("mse", "cross-entropy", "binary", "sum") or (
         has_own_divisor and accumulate == 1

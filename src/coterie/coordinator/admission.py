@@ -205,9 +205,15 @@ def _describe_shared_batches(run: Run, ready: messages.TaskReady) -> str:
     text = "The script runs with shared batches."
     if not ready.counts_steps:  # The adapter of a framework states the batch size itself.
         text += f" The global batch size is {run.job.batch:,}."
-    if run.num_agents > 1:
+    if run.num_agents > 1 and _has_shares(ready):
         text += " Training metrics that it computes itself may cover only one agent's samples."
     return text
+
+
+def _has_shares(ready: messages.TaskReady) -> bool:
+    """Return whether a script's own loop receives only its agent's part of each batch."""
+    division = ready.division
+    return division is None or (division.cuts != "untested" and not division.divides_calls)
 
 
 def _find_mismatch(run: Run, ready: messages.TaskReady) -> str:

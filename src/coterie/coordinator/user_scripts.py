@@ -175,6 +175,7 @@ def _restart_scripts(run: Run, division: messages.BatchDivision) -> None:
     if run.is_done or run.stop_reason or (tried and tried.num_parts <= division.num_parts):
         return
     run.outbox.log(events.Agreed(key=_PARTS_KEY, value=str(division.num_parts)))
+    run.is_restart_planned = True
     fall_back_to_checkpoint(run, f"{division.restart_reason} All scripts restart to stay exact.")
 
 

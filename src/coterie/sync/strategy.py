@@ -218,6 +218,16 @@ class Strategy:
         return not (self.has_local_steps or self.exchange.asynchronous or self.exchange.quorum)
 
     @cached_property
+    def is_in_lockstep(self) -> bool:
+        """Whether all agents take each step at the same time, with nothing exchanged beside it."""
+        may_lag = self.exchange.asynchronous or self.exchange.quorum or self.overlap
+        has_own_steps = self.has_dynamic_steps or self.is_timed or self.own_batch
+        needs_all = (
+            self.exchange.required_members() > 1
+        )  # Such a rule ignores the loader's batches.
+        return not (may_lag or has_own_steps or needs_all) and self.worker_grouping is None
+
+    @cached_property
     def keeps_gradients_on_device(self) -> bool:
         """Whether gradients stay on a GPU, because they are only averaged or quantised for that."""
         if self.codec is None:

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from coterie.machine.compute.torch_device import AcceleratorGenerator
+from coterie.machine.compute.torch_device import AcceleratorGenerator, active_accelerator
 from coterie.machine.dependencies.python_random import seed_python_states, write_python_states
 
 
@@ -54,8 +54,7 @@ class RandomState:
 
     def seed(self, *parts: object) -> None:
         """Start from a state that depends on these values only."""
-        digest = hashlib.sha256(repr(parts).encode()).digest()
-        number = int.from_bytes(digest[:7], "big")
+        number = derive_seed(*parts)
         self._states = [
             torch.Generator().manual_seed(number).get_state(),
             *(generator.seeded_state(number) for generator in self._accelerators),
@@ -92,6 +91,25 @@ class RandomState:
         with torch.no_grad():
             for own, state in zip(self._own_states, states, strict=False):
                 own.copy_(state)
+
+
+def derive_seed(*parts: object) -> int:
+    """Return a seed that depends on these values only."""
+    return int.from_bytes(hashlib.sha256(repr(parts).encode()).digest()[:7], "big")
+
+
+def seed_torch(seed: int) -> None:
+    """Seed the generators of the CPU and the active accelerator, but not those of other devices."""
+    torch.default_generator.manual_seed(seed)
+    if device := active_accelerator():
+        generator = AcceleratorGenerator(device)
+        generator.set_state(generator.seeded_state(seed))
+
+
+def seed_all(seed: int) -> None:
+    """Seed the global generators of torch, NumPy and `random`."""
+    seed_torch(seed)
+    seed_python_states(seed % 2**32, seed)
 
 
 @contextlib.contextmanager

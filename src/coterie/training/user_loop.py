@@ -107,6 +107,13 @@ class UserLoop(Protocol):
     def expect_read_ahead(self) -> None:
         """Tell the loop that the same script has read ahead on another agent."""
 
+    def begin_round(self) -> None:
+        """Note that the attributes above describe a new round."""
+
+    @property
+    def num_unseen_steps(self) -> int | None:
+        """The remaining steps of the round, if the loop must pass through all of them."""
+
     def idle_step(self, data_epoch: int, followed_by: Successor = "next step") -> None:
         """Let the loop take a step on batches that do not count, and leave no gradient.
 

@@ -1,4 +1,4 @@
-"""Under --exact, one agent computes each step of a loop that edits its gradients."""
+"""One agent computes each step of a loop that edits its gradients."""
 
 import pytest
 import torch
@@ -10,7 +10,14 @@ from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.steps.gradient_edits import GradientWatch
 from tests.support.gradient_edits import EDITS, clip
 from tests.support.losses import make_model, make_samples
-from tests.support.shared_losses import NUM_SAMPLES, STEP_SIZE, assert_exact, run_shared, weights_of
+from tests.support.shared_losses import (
+    NUM_SAMPLES,
+    STEP_SIZE,
+    advice_of,
+    assert_exact,
+    run_shared,
+    weights_of,
+)
 
 
 def script(*edits, accumulate=1, is_scaled=False, hook=None):
@@ -41,7 +48,7 @@ def script(*edits, accumulate=1, is_scaled=False, hook=None):
 def test_edited_gradients_are_exact(edit, accumulate):
     (first, _), block = assert_exact(script(edit, clip, accumulate=accumulate), may_cut=False)
     assert block.shares == {"a": 12, "b": 0}
-    assert ["changes gradients" in text for text in first.warnings] == [True]
+    assert "changes gradients" in advice_of(first)
 
 
 def test_a_gradient_hook_is_exact():

@@ -38,12 +38,12 @@ def train(me, accumulate=3, num_samples=NUM_SAMPLES, on_backward=lambda gradient
 
 @pytest.mark.parametrize("accumulate", [1, 3])
 def test_every_agent_has_the_plain_losses_and_buffers(accumulate):
-    assert_exact(partial(train, accumulate=accumulate), may_cut=False)
+    assert_exact(partial(train, accumulate=accumulate), may_cut=False, loss_reduction="other")
 
 
 def test_only_one_agent_runs_each_backward_pass():
     passes = []
-    (first, _), _ = run_shared(partial(train, on_backward=passes.append))
+    (first, _), _ = run_shared(partial(train, on_backward=passes.append), loss_reduction="other")
     assert len(passes) == len(first.result[1])
 
 
@@ -60,16 +60,18 @@ def test_a_repeated_step_updates_the_buffers_once_although_an_agent_joins():
         torch.testing.assert_close(agent.result[0], script(None)[0])
 
 
-@pytest.mark.parametrize("loss", [nn.functional.mse_loss, hardest], ids=["cut", "mirrored"])
-def test_buffers_that_depend_on_the_cut_of_a_batch_are_reported(loss):
+def test_a_model_that_changes_its_buffers_gets_whole_batches():
     def script(me):
         model = make_model().append(RunningPeak())
         loader = DataLoader(TensorDataset(*make_samples(NUM_SAMPLES)), STEP_SIZE)
-        _, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters()), loader)
+        _, optimizer, loader = (me or SingleAgent()).prepare(
+            model, torch.optim.SGD(model.parameters()), loader
+        )
         for x, y in loader:
-            loss(model(x), y).backward()
+            nn.functional.mse_loss(model(x), y).backward()
             optimizer.step()
             optimizer.zero_grad()
+        return model.state_dict()
 
-    agents, _ = run_shared(script)
-    assert any("changes buffers" in str(each.warnings) for each in agents) == (loss is not hardest)
+    agents, _ = assert_exact(script, may_cut=False, exact=False)
+    assert not any(each.warnings for each in agents)

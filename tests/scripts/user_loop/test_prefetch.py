@@ -16,7 +16,6 @@ from torch.utils.data import DataLoader, IterableDataset
 from coterie.scripts.adapters.script_batches import ScriptBatches
 from coterie.scripts.user_loop.batches import prefetch
 from coterie.scripts.user_loop.batches.prefetch import BatchFetcher, pack_samples
-from coterie.training.random_state import RandomState
 
 
 class Noted:
@@ -56,7 +55,7 @@ def noted(monkeypatch: pytest.MonkeyPatch) -> Noted:
             self._samples, self._asked = samples, asked
 
         def __iter__(self) -> Any:
-            return iter([pack_samples([self._samples[i] for i in part]) for part in self._asked])
+            return iter([pack_samples(self._samples.__getitems__(part)) for part in self._asked])
 
     monkeypatch.setattr(prefetch, "MIN_SAMPLE_FETCH_S", 0.0)
     monkeypatch.setattr(prefetch, "start_workers", Workers)
@@ -119,20 +118,18 @@ def seed_workers_alike(_: int) -> None:
         seed(0)  # type: ignore[operator]
 
 
-def test_workers_of_each_agent_draw_their_own_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prefetch, "MIN_SAMPLE_FETCH_S", 0.0)
+def test_agents_augment_a_batch_alike_whichever_process_fetches_it(monkeypatch):
     data: Any = Random()
-    drawn: dict[str, list[Any]] = {}
-    for run, agent in ("0", "a"), ("1", "a"), ("0", "b"):
-        state = RandomState("cpu")
-        state.seed(0, agent)
-        loader = DataLoader(data, num_workers=2, worker_init_fn=seed_workers_alike)
+    drawn = []
+    for worth_s, num_workers, epoch in (0.0, 2, 0), (60.0, 1, 0), (0.0, 2, 1):
+        monkeypatch.setattr(prefetch, "MIN_SAMPLE_FETCH_S", worth_s)
+        loader = DataLoader(data, num_workers=num_workers, worker_init_fn=seed_workers_alike)
         fetcher = BatchFetcher(loader, data, in_order)
-        with state:
-            fetcher.fetch([0, 1])
-            drawn[run + agent] = torch.stack(fetcher.fetch([2, 3])).flatten().tolist()
-    assert drawn["0a"] == drawn["1a"]
-    assert len({*drawn["0a"], *drawn["0b"]}) == 12
+        fetcher.begin_epoch(epoch)
+        fetcher.fetch([0, 1])
+        drawn.append(torch.stack(fetcher.fetch([2, 2])).flatten().tolist())
+    assert drawn[0] == drawn[1]
+    assert len({*drawn[0], *drawn[2]}) == 12
 
 
 class Switched(Random):
@@ -153,8 +150,8 @@ def test_workers_see_changes_between_epochs_unless_they_are_persistent(
     fetcher.fetch([0])
     drawn = [fetcher.fetch([1])[1].item()]
     data.is_on = False
-    for _ in range(2):
-        fetcher.begin_epoch()
+    for epoch in (1, 2):
+        fetcher.begin_epoch(epoch)
         is_on, number = fetcher.fetch([1])
         assert is_on.item() == are_persistent
         drawn.append(number.item())

@@ -168,6 +168,7 @@ def begin_round(
         else:
             user_loop.round_plan = None
         user_loop.batch_ratio = _batch_ratio(member, lease, leases, user_loop.batch_size)
+        user_loop.begin_round()
     count_round = member.learner.setup.count_round
     if count_round is not None:
         count_round(round_number, member.name, leases)
@@ -287,17 +288,28 @@ def _take_local_steps(member: GroupMember, work: RoundWork) -> EffectGenerator[T
     work.loss_sum = yield from _run_steps(member, work, work.batches[:num_overlapping], scales)
     if not (yield from _finish_previous_sync(member, work.round)):
         return Outcome.RESTART
-    work.loss_sum += yield from _run_steps(member, work, work.batches[num_overlapping:], scales)
-    for _ in range(_num_idle_steps(member, work)):
-        with suppress(StepSkipped):
-            yield from _take_idle_step(member, work)
+    try:
+        work.loss_sum += yield from _run_steps(member, work, work.batches[num_overlapping:], scales)
+    except NonFiniteError:
+        loop = member.learner.setup.user_loop
+        yield from _take_idle_steps(member, work, (loop and loop.num_unseen_steps) or 0)
+        raise
+    yield from _take_idle_steps(member, work, _num_idle_steps(member, work))
     member.learner.release_gradients()
     return member.learner.vector()
+
+
+def _take_idle_steps(member: GroupMember, work: RoundWork, num: int) -> EffectGenerator[None]:
+    for _ in range(num):
+        with suppress(StepSkipped):
+            yield from _take_idle_step(member, work)
 
 
 def _num_idle_steps(member: GroupMember, work: RoundWork) -> int:
     """Return in how many steps of a round a script has no samples, as of an epoch's last batch."""
     setup = member.learner.setup
+    if setup.user_loop is not None and setup.user_loop.num_unseen_steps is not None:
+        return setup.user_loop.num_unseen_steps
     has_grid = setup.user_loop is not None and setup.user_loop.round_plan is not None
     if setup.count_round is not None or not has_grid:  # A framework passes over such steps itself.
         return 0 if work.batches else 1

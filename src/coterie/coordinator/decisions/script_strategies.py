@@ -28,6 +28,10 @@ def suits_loop(run: Run, strategy: Strategy) -> bool:
     """Return whether all loops take the same steps, and have the same weights after each round."""
     if strategy.has_common_steps:
         return has_equal_steps(strategy)
+    division = run.batch_division
+    has_whole_batches = strategy.is_timed and strategy.own_batch == run.job.batch
+    if division and division.cuts in ("untested", "never") and not has_whole_batches:
+        return False
     lags = strategy.overlap or strategy.num_fragments > 1 or not strategy.exchange.has_consensus
     return has_equal_steps(strategy) and not (lags or local_steps_obstacle(run))
 

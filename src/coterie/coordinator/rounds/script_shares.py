@@ -9,6 +9,7 @@ from coterie.leases import absorb_single_samples
 from coterie.planner.listing import format_shares
 from coterie.planner.partition.batch_shares import round_to_micro_batches
 from coterie.runs.log import events
+from coterie.runs.log.event_text import printable
 from coterie.transport.control.messages import BatchDivision
 from coterie.transport.control.script_barriers import ScriptBarriers
 
@@ -29,6 +30,8 @@ def script_shares(run: Run, planned: Mapping[str, int]) -> tuple[Mapping[str, in
     if division is None or strategy is None or not strategy.has_common_steps:
         return shares, False
     if strategy.exchange.required_members() > 1:  # a robust rule needs every agent's gradient
+        return shares, False
+    if division.divides_calls and not _keeps_calls_whole(run, division, shares):
         return shares, False
     whole = round_to_micro_batches(shares, division.num_parts)
     first = next(iter(run.membership.group.members), "")
@@ -63,6 +66,14 @@ def _can_take_all(run: Run, name: str, shares: Mapping[str, int], is_trial: bool
     return shares.get(name, 0) >= min_speed * max(shares.values())
 
 
+def _keeps_calls_whole(run: Run, division: BatchDivision, shares: Mapping[str, int]) -> bool:
+    """Return whether a loop's calls stay whole. A first test needs the memory for that."""
+    if division.cuts != "untested":
+        return division.cuts == "never"
+    members = (run.membership.members.get(name) for name in shares)
+    return all(m and m.device and m.device.max_batch >= sum(shares.values()) for m in members)
+
+
 def note_barriers(run: Run, name: str, barriers: ScriptBarriers) -> None:
     """Adopt what an agent has observed of its script, for the next check of the plan."""
     member = run.membership.members.get(name)
@@ -72,12 +83,20 @@ def note_barriers(run: Run, name: str, barriers: ScriptBarriers) -> None:
 
 def note_division(run: Run, division: BatchDivision) -> None:
     """Adopt an agent's finding. One against cuts overrules all others for the rest of the run."""
+    if division.advice and division.advice != run.progress.division_advice:
+        run.progress.division_advice = division.advice
+        run.outbox.log(events.ScriptMode(text=printable(division.advice)))
     if run.job.deterministic or division.cuts == "untested":
         return  # the shares of a deterministic run must not depend on when a message arrives
     known = run.progress.batch_division
     num_before = run.num_whole_parts
+    was_untested = run.batch_division is not None and run.batch_division.cuts == "untested"
     is_stricter = known and division.cuts != "exact" and division.num_parts < known.num_parts
     if known is None or known.cuts == "exact" or is_stricter:
         run.progress.batch_division = division
     if run.num_whole_parts != num_before and not run.needs_stable_shares:
         run.planning.replan_cause = "the loss needs whole micro-batches"
+    elif was_untested and not (run.job.exact or run.planning.requested_strategy):
+        is_timed = run.planning.strategy is not None and run.planning.strategy.is_timed
+        if not (is_timed or run.needs_stable_shares) and len(run.membership.members) > 1:
+            run.planning.replan_cause = "the script's first steps were checked"

@@ -81,6 +81,7 @@ class TrainingProgress:
         self.script_steps: ScriptSteps | None = None  # whose `first` precedes the run's steps
         self.passed_barrier = -1  # the step at which they last met under timed rounds
         self.batch_division: BatchDivision | None = None  # once a script has reported it
+        self.division_advice = ""  # that the log has shown last
         self.restored_division: BatchDivision | None = None  # for which the scripts have restarted
         self.local_obstacle = ""  # what the scripts have done that rules out local steps
         self.num_local_rounds = 0  # that this coordinator has issued

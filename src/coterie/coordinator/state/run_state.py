@@ -184,6 +184,7 @@ class Run(BaseRun):
             if link.joins(names)
         ]
         costs = next((m.ready.sample_costs for m in members if m.ready), ())
+        division = self.batch_division
         world = World(
             tuple(sorted(devices, key=lambda d: d.name)),
             tuple(sorted(links, key=lambda k: (k.a, k.b))),
@@ -196,6 +197,8 @@ class Run(BaseRun):
             time_factors=self.measurements.prediction_errors.factors,
             use_all=self.job.agents.use_all or self.shares_rollouts,
             num_whole_parts=self.num_whole_parts,
+            num_step_exchanges=division.num_exchanges if division else 0,
+            step_exchange_bytes=division.exchanged_bytes if division else 0,
             share_slack=0.0 if self.job.deterministic else share_slack(costs, batch),
             can_limit_momentum=all(m.ready.can_limit_momentum for m in members if m.ready),
             has_only_gpus=all(m.hello.device != "cpu" for m in members),

@@ -191,13 +191,22 @@ def step_s(profile: StrategyProfile, cohort: Cohort) -> float:
     if pipeline_s is not None:
         return pipeline_s
     if profile.fast_link_groups is None:
-        return cohort.step_s
+        return cohort.step_s + _gathering_s(cohort)
     return max(
         batch_shares.step_s({name: cohort.shares[name] for name in group}, cohort.world.devices)
         + _within_group_s(profile.full_payload, group, cohort)
         + _group_overhead_s(profile.full_payload.num_bytes, group, cohort)
         for group in profile.fast_link_groups.worker_groups(tuple(cohort.shares))
     )
+
+
+def _gathering_s(cohort: Cohort) -> float:
+    """Predict the seconds of a step in which agents gather the outputs of a script's model."""
+    num = cohort.world.num_step_exchanges
+    if not num or cohort.num_members < 2:
+        return 0.0
+    payload = Payload(cohort.world.step_exchange_bytes // num, summable=True)
+    return num * _within_group_s(payload, tuple(cohort.shares), cohort)
 
 
 def _group_overhead_s(num_bytes: int, group: tuple[str, ...], cohort: Cohort) -> float:

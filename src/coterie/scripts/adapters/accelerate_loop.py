@@ -82,6 +82,7 @@ class AccelerateLoop(AcceleratedTraining):
     """The training of a script that iterates over a prepared DataLoader itself."""
 
     framework = "Accelerate"
+    has_loop = True
 
     def __init__(self, me: GroupAgent, use: AcceleratorUse, loader: Any) -> None:
         super().__init__(me, use.accelerator)

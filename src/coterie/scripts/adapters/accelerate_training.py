@@ -33,6 +33,7 @@ class AcceleratedTraining(ABC):
     """Takes the backward passes and optimizer steps of an `Accelerator`."""
 
     framework: str
+    has_loop = False  # whether the script's own code receives the batches
     steps: SharedSteps  # once training has begun
 
     def __init__(self, me: GroupAgent, accelerator: Any) -> None:
@@ -56,7 +57,8 @@ class AcceleratedTraining(ABC):
             raise real_ranks_needed("shared/sharding", "a model on several devices")
         if not batches.peek(1):
             raise JobError("The training DataLoader has no batches. Add data, or unset drop_last.")
-        self.steps = SharedSteps(self.me, model, inner, batches, accumulate, step)
+        settings = self.me.check_settings(has_loop=self.has_loop)
+        self.steps = SharedSteps(self.me, model, inner, batches, accumulate, step, settings)
         self.has_begun = True
         self.me.barriers = ScriptBarriers(
             epoch_steps=count_steps(self.steps.loop.num_positions, self.steps.loop.batch_size),

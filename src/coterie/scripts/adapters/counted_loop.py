@@ -17,8 +17,9 @@ from torch.optim import Optimizer
 
 from coterie.errors import Aborted
 from coterie.leases import Lease
-from coterie.scripts.adapters.step_shares import RoundSteps, Share, round_shares
+from coterie.scripts.adapters.step_shares import RoundSteps, round_shares
 from coterie.scripts.user_loop.loop import ScriptLoop
+from coterie.scripts.user_loop.steps.step_share import Share
 from coterie.scripts.user_loop.thread_handoff import EpochRequest, StepRequest
 from coterie.training.parameter_vector import named_parameters
 from coterie.training.user_loop import LoopEnded
@@ -54,6 +55,9 @@ class CountedLoop(ScriptLoop):
     @property
     def num_positions(self) -> int:
         return self._epoch_size
+
+    def begin_round(self) -> None:
+        """Do nothing, because `count_round` assigns the round's steps."""
 
     def compute_gradient(self, indices: Sequence[int], data_epoch: int) -> float:
         if (number := self.timed_step(indices, data_epoch)) is not None:

@@ -206,7 +206,8 @@ class LightningFit:
         validates = trainer.enable_validation and trainer.val_check_batch
         if validates and trainer.val_check_batch < trainer.num_training_batches:
             self.me.local_obstacle = "the script validates within an epoch"
-        self.steps = SharedSteps(self.me, model, optimizer, batches, accumulate, step)
+        settings = self.me.check_settings(has_loop=True)
+        self.steps = SharedSteps(self.me, model, optimizer, batches, accumulate, step, settings)
         # A queued script gets all its variables back, or a warning of its own.
         warn = None if self.is_queued else self.me.warn
         self._progress = FitProgress(trainer, self._package, warn)

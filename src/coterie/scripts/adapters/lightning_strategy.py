@@ -159,7 +159,9 @@ class FitHooks:
         is_logged = trainer.loggers and trainer.global_step % (trainer.log_every_n_steps or 1) == 0
         may_be_last = trainer.is_last_batch or fit.may_stop_alone  # Lightning logs when it stops
         if fit.part is not None and not fit.steps.is_open and (is_logged or may_be_last):
-            combine_step_metrics(trainer, len(fit.part.own), partial(fit.collect, "step metrics"))
+            is_copy = fit.steps.divides_calls and not fit.is_first
+            num_samples = 0 if is_copy else len(fit.part.own)
+            combine_step_metrics(trainer, num_samples, partial(fit.collect, "step metrics"))
 
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         self.fit.part = None

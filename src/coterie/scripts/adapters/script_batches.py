@@ -79,9 +79,14 @@ class ScriptBatches:
         self._flat_order: tuple[object, Items] = None, ()  # an order, and its samples
         self._ahead = deque[Items]()
         self._unread: Iterator[Items] = iter(())
-        self._fetcher = BatchFetcher(loader, loader.dataset, self._batch_after)
+        self._fetcher = BatchFetcher(loader, loader.dataset, self._batch_after, self._first_seed())
         self.num_other_draws = 0  # by other loaders, since this epoch began
         self.expected: Sequence[Items] = ()  # what will probably be fetched next, in order
+
+    def _first_seed(self) -> int:
+        """Return a seed that follows the script's own, without drawing any of its numbers."""
+        generator = torch.Generator().set_state(self._random_state)
+        return int(torch.empty((), dtype=torch.int64).random_(generator=generator))
 
     def begin_epoch(self, first_step: int, num_skipped: int = 0) -> None:
         """Draw the batches of an epoch, and leave out the first `num_skipped` ones."""
@@ -100,7 +105,7 @@ class ScriptBatches:
         self._ahead = deque(self._order[num_skipped:])
         if self._is_stream and self._workers is None:
             self._unread = islice(self._read_stream(first_step), num_skipped, None)
-        self._fetcher.begin_epoch()
+        self._fetcher.begin_epoch(first_step)
 
     def peek(self, num: int) -> list[Items]:
         """Return the next `num` batches, or fewer at the end of the epoch."""

@@ -11,7 +11,7 @@ import copy
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import astuple
 from itertools import count, islice
 from typing import Any, TypeVar
@@ -26,13 +26,14 @@ from coterie.scripts.adapters.counted_loop import CountedLoop
 from coterie.scripts.adapters.patching import RealRanksNeeded
 from coterie.scripts.adapters.script_batches import EpochOrder, Items, ScriptBatches
 from coterie.scripts.adapters.step_gradient import Part, StepGradient
-from coterie.scripts.adapters.step_shares import RoundSteps, Share
+from coterie.scripts.adapters.step_shares import RoundSteps
 from coterie.scripts.adapters.timed_steps import fill_batches, step_for
 from coterie.scripts.user_loop.group_agent import GroupAgent
-from coterie.scripts.user_loop.losses.loss_check import LossCheck
-from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, Reduction
+from coterie.scripts.user_loop.losses.loss_check import CheckSettings, LossCheck
+from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes
 from coterie.scripts.user_loop.steps.micro_batches import NUM_FILLER
 from coterie.scripts.user_loop.steps.script_calls import wrap_backward
+from coterie.scripts.user_loop.steps.step_share import Share
 from coterie.scripts.user_loop.thread_handoff import EpochRequest, StepRequest
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 from coterie.scripts.write_watcher import saving_checkpoint
@@ -78,7 +79,7 @@ class SharedSteps:
         batches: ScriptBatches,
         accumulate: int,
         first_step: int,
-        reduction: Reduction = "auto",
+        settings: CheckSettings,
     ) -> None:
         """Join the run. The first epoch of `batches` must have begun."""
         self._me = me
@@ -88,6 +89,7 @@ class SharedSteps:
         self._first_step = first_step
         self.stateful: list[Any] = []  # objects whose state dicts a returning script adopts
         self.share: Share | None = None  # of the open step, if the worker waits for it
+        self._rows: Share | None = None  # of the model's calls, if the loop sees whole batches
         self.is_open = False
         self._is_repeated = False  # whether the script's loop has already given this step's batches
         self._met_at: tuple[int, bool] | None = None  # the last barrier that the script asked for
@@ -112,7 +114,7 @@ class SharedSteps:
         self.loop.edits.may_drop = accumulate == 1
         sizes = LoaderSizes(batches.batch_size, accumulate, num_train, divides_loss=False)
         self.check = self.loop.loss_check = LossCheck(
-            prepared.model, sizes, self._fetch_here, me.check_settings(reduction), is_framework=True
+            prepared.model, sizes, self._fetch_here, settings, is_framework=True
         )
         self.gradient = StepGradient(model, sizes, self._fetch_here, self.check)
         self.can_repeat = True  # whether a step can be computed again without the script's loop
@@ -158,13 +160,28 @@ class SharedSteps:
         self.loop.is_computing = self.share is not None
         if self.share is not None:
             self.loop.rewind_buffers(self.number)
-        self.gradient.begin(self.share or Share())
+        self._begin_calls()
+        self.gradient.begin(Share(0, 1) if self._rows else self.share or Share())
         return self.is_open
+
+    def _begin_calls(self) -> None:
+        """Let a loop that sees whole batches take part in every step of the round."""
+        self._rows = None
+        if (calls := self.check.calls) is not None:
+            calls.begin_step(self.number)
+            is_in_round = self.loop.requested and self.number >= self.loop.round_steps.start
+            if is_in_round and not self.loop.keeps_whole:
+                self._rows = self.share or Share()
+
+    @property
+    def divides_calls(self) -> bool:
+        """Whether every agent's loop trains on all batches of the latest step."""
+        return self._rows is not None
 
     @property
     def mirrors(self) -> bool:
         """Whether the script runs the forward passes of all batches of the open step."""
-        return self.share is not None and self.loop.mirrors
+        return self.divides_calls or (self.share is not None and self.loop.mirrors)
 
     def divide(self, batches: list[Items], may_mirror: bool = True) -> list[Part]:
         """Add batches to the open step, and fetch this agent's part of each."""
@@ -172,7 +189,7 @@ class SharedSteps:
         if self._me.is_timed and self.share is not None:
             batches = self._leased_batches(batches)
         self.gradient.add_batches(len(batches), self.loop.gradients)
-        owned = self._own(batches)
+        owned = batches if self.divides_calls else self._own(batches)
         upcoming = self._upcoming()
         if may_mirror and self.mirrors:
             self.batches.expected = [*batches, *self.batches.peek(self._accumulate)]
@@ -204,6 +221,8 @@ class SharedSteps:
         """Note the data of a part as the script receives it, before its forward pass."""
         if part.own:
             self.check.watch(data, part.own)
+            if self.check.calls is not None:
+                self.check.calls.begin(self._rows)
 
     def backward(self, part: Part, loss: Tensor, run: Callable[[Tensor], None]) -> None:
         """Run the backward pass of a part, unless it has no samples."""
@@ -220,8 +239,13 @@ class SharedSteps:
         """Take the step with all agents. Return False if it has to be computed again."""
         # A run that is resumed with --exact first completes the steps of its timed rounds.
         has_cut = self.gradient.has_cut and not (self._me.is_timed and self.check.settings.is_exact)
-        self.check.read_edits(self.loop.edits, 0 < (self.share or Share()).fraction < 1)
-        if self.share and not self.check.end_step(self._accumulate, has_cut, self.can_repeat):
+        if self.check.calls is not None:
+            self.check.calls.end()
+        is_shared = 0 < (self.share or Share()).fraction < 1 and not self.divides_calls
+        self.check.read_edits(self.loop.edits, is_shared)
+        steps = self.loop.round_steps
+        can_repeat = self.can_repeat and steps.stop - steps.start <= 1  # Local steps are final.
+        if self.share and not self.check.end_step(self._accumulate, has_cut, can_repeat):
             self.loop.abort()
         elif self.share is not None and self._me.is_timed:
             self._submit_timed(is_finite)
@@ -252,6 +276,8 @@ class SharedSteps:
         """Forget the batches of the open step, on which the script has not trained."""
         if (member := self._me.member) and member.barrier == self._position:
             member.barrier = self._met_at = self.number, False
+        if self.check.calls is not None:
+            self.check.calls.suspend()
         self.is_open = False
         self._order = None
 
@@ -281,7 +307,11 @@ class SharedSteps:
     def _checking_backward(self, loss: Tensor) -> Iterator[None]:
         if self.is_open and not self._is_in_backward:
             raise RealRanksNeeded(PLAIN_BACKWARD_ERROR)
-        with self.check.watching(self.loop.edits, False) if self.is_open else nullcontext():
+        with ExitStack() as stack:
+            if self.is_open:
+                stack.enter_context(self.check.watching(self.loop.edits, False))
+            if self.is_open and self.check.calls is not None:
+                stack.enter_context(self.check.calls.backward(loss))
             yield
 
     # -- timed rounds -----------------------------------------------------------------------------

@@ -14,7 +14,6 @@ from typing import Any
 from torch import Tensor, nn
 
 from coterie.scripts.adapters.script_batches import Items
-from coterie.scripts.adapters.step_shares import Share
 from coterie.scripts.user_loop.losses.autograd_graph import StandardLoss
 from coterie.scripts.user_loop.losses.cut_trial import Combine
 from coterie.scripts.user_loop.losses.loss_check import UNEVEN, LossCheck
@@ -24,6 +23,7 @@ from coterie.scripts.user_loop.losses.summed_loss import (
     SummedLosses,
 )
 from coterie.scripts.user_loop.steps.gradient_edits import rescaling
+from coterie.scripts.user_loop.steps.step_share import Share
 from coterie.tasks.loss_weights import script_weight
 
 

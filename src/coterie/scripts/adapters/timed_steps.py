@@ -14,7 +14,7 @@ from __future__ import annotations
 from itertools import chain
 
 from coterie.scripts.adapters.script_batches import Items
-from coterie.scripts.adapters.step_shares import Share
+from coterie.scripts.user_loop.steps.step_share import Share
 
 NUM_SPARE_STEPS = 8  # before a barrier, for the last batches of a loop that cannot repeat a step
 

@@ -127,5 +127,5 @@ def setup_from_script(
         device=str(originals[0].device),  # which `prepare` or the script has chosen
         seed=seed,
         user_loop=user_loop,
-        stable_shares=prepared.needs_stable_shares,
+        stable_shares=prepared.needs_stable_shares and user_loop.calls is None,
     )

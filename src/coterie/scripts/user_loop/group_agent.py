@@ -39,7 +39,7 @@ from coterie.scripts.user_loop.batches.shared_loader import SharedLoader
 from coterie.scripts.user_loop.common_weights import CommonWeights
 from coterie.scripts.user_loop.dry_run import setup_from_script
 from coterie.scripts.user_loop.loop import NO_STEP_ERROR, ScriptLoop
-from coterie.scripts.user_loop.losses.loss_check import CheckSettings, LossCheck
+from coterie.scripts.user_loop.losses.loss_check import TURNS, CheckSettings, LossCheck
 from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, Reduction, SummedLosses
 from coterie.scripts.user_loop.move_obstacles import (
     LoopStatus,
@@ -69,7 +69,7 @@ from coterie.scripts.user_loop.steps.script_calls import (
     watch_zero_grad,
     wrap_backward,
 )
-from coterie.scripts.user_loop.steps.step_collectives import StepCollectives
+from coterie.scripts.user_loop.steps.step_collectives import Peers, StepCollectives
 from coterie.scripts.user_loop.steps.whole_batch import (
     BatchPart,
     as_gathered,
@@ -82,6 +82,7 @@ from coterie.scripts.user_loop.wrappers import PreparedObjects, wrap_optimizers
 from coterie.scripts.write_watcher import current_watcher, unwatched
 from coterie.sync.parser import parse
 from coterie.tasks.datasets.passes import Streamed
+from coterie.training.optimizer_state import needs_closure
 from coterie.training.user_loop import CountRound
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import (
@@ -220,7 +221,7 @@ class GroupAgent(ScriptAgent):
         return self._collectives.sum(tensor) if self._collectives else tensor
 
     def gather(self, tensor: Tensor) -> Tensor:
-        if not self._has_only_common_steps:
+        if not (self._has_only_common_steps or (self._loop and self._loop.calls)):
             raise JobError(LOCAL_GATHER_ERROR)
         is_training = self._loop and (self._loop.model.training or torch.is_grad_enabled())
         part = self._batch_part() if is_training else None
@@ -247,6 +248,7 @@ class GroupAgent(ScriptAgent):
         if (
             collectives is None
             or not loop.is_in_step
+            or loop.calls  # The loop has the whole batch.
             or (loop.loss_check and loop.loss_check.is_testing)
         ):
             return None
@@ -567,7 +569,9 @@ class GroupAgent(ScriptAgent):
         loop.on_cut_step = self.check_buffers
         take_over_clipping(loop.take_over_clip)
         sizes = LoaderSizes(batch_size, accumulate, len(prepared.samples))
-        settings = self.check_settings(prepared.reduction)
+        wants_shares = prepared.stable_shares or needs_closure(prepared.optimizer)
+        has_loop = order is not None and not wants_shares
+        settings = self.check_settings(prepared.reduction, has_loop)
         loop.summed_losses = SummedLosses(settings.reduction, sizes)
         if order is not None:
             fetch = partial(fetch_batch, prepared.loader, samples=prepared.samples)
@@ -578,6 +582,10 @@ class GroupAgent(ScriptAgent):
         self._seeds.separate()
         self._fingerprint = take_fingerprint(prepared.samples) if prepared.checks_data else None
         self._optimizers = wrap_optimizers(prepared, loop, self.sum_over_agents)
+        if order and loop.loss_check and loop.calls:
+            order.keeps_rows = False  # Every agent has all rows.
+            if loop.turns:
+                loop.loss_check.refuse(TURNS)
         loader = SharedLoader(
             prepared.loader, loop, self.start_worker, self.device, prepared.samples, self.warn
         )
@@ -613,8 +621,14 @@ class GroupAgent(ScriptAgent):
         strategy = self._worker.strategy if self._worker else None
         return strategy is not None and strategy.is_timed
 
-    def check_settings(self, reduction: Reduction = "auto") -> CheckSettings:
-        """Return the settings for the check of a script's losses. The job overrules the script."""
+    def check_settings(
+        self, reduction: Reduction = "auto", has_loop: bool = False
+    ) -> CheckSettings:
+        """Return the settings for the check of a script's losses. The job overrules the script.
+
+        With `has_loop`, the script's own code receives the batches. They are then whole, unless the
+        user has declared the reduction or named a strategy in which agents take their own steps.
+        """
         job = self._context.job
         told = set[tuple[int, str, int]]()
 
@@ -628,8 +642,17 @@ class GroupAgent(ScriptAgent):
         reduction = reduction if job.loss_reduction == "auto" else job.loss_reduction
         if self.is_alone and reduction == "auto":
             reduction = "other"  # there is nothing to find out
-        warn = (lambda text: None) if self.is_alone else self.warn
-        return CheckSettings(reduction, job.exact, job.deterministic, tell, warn)
+        if self.is_alone:
+            return CheckSettings(reduction, job.exact, job.deterministic, tell, lambda text: None)
+        named = None if job.strategy == "auto" else parse(job.strategy)
+        is_exact = job.exact or named is None or named.has_common_steps
+        settings = CheckSettings(reduction, is_exact, job.deterministic, tell, self.warn)
+        if has_loop and reduction in ("auto", "other") and (not named or named.is_in_lockstep):
+            return replace(settings, is_exact=True, get_peers=self._peers, seed=job.seed)
+        return settings
+
+    def _peers(self) -> Peers | None:
+        return self._collectives.peers() if self._collectives else None
 
     def report_inexact(self, problem: str) -> None:
         """Warn that the result differs from that of one machine, or refuse it if it must not."""

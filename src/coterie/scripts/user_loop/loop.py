@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Protocol
 
@@ -30,12 +30,14 @@ from coterie.scripts.user_loop.batches.read_ahead import (
     Pace,
 )
 from coterie.scripts.user_loop.batches.step_supply import Prefetch, StepSupply
+from coterie.scripts.user_loop.calls.divided_calls import DividedCalls
 from coterie.scripts.user_loop.losses.autograd_graph import StandardLoss
 from coterie.scripts.user_loop.losses.loss_check import LossCheck
 from coterie.scripts.user_loop.losses.summed_loss import Reduction, SummedLosses
 from coterie.scripts.user_loop.proxies import OptimizerProxy, SteppedByScript
 from coterie.scripts.user_loop.steps.open_step import OpenStep, restore_buffers
 from coterie.scripts.user_loop.steps.script_calls import Clip, SeenLoss, clip_norm
+from coterie.scripts.user_loop.steps.whole_round import WholeRound
 from coterie.scripts.user_loop.thread_handoff import (
     EpochRequest,
     StartWorker,
@@ -43,6 +45,7 @@ from coterie.scripts.user_loop.thread_handoff import (
 )
 from coterie.training.parameter_vector import named_parameters
 from coterie.training.user_loop import (
+    LoopEnded,
     ScriptRaised,
     StepSkipped,
     Successor,
@@ -158,7 +161,13 @@ class ScriptLoop(StepSupply):
     @property
     def has_single_backward(self) -> bool:
         """Whether a step takes one batch, and its gradient is exchanged only once."""
-        return self.may_stream and self.accumulate == 1 and self.turns is None
+        is_single = self.may_stream and self.accumulate == 1 and self.turns is None
+        return is_single and self.calls is None
+
+    @property
+    def calls(self) -> DividedCalls | None:
+        """The model's calls, if the loop sees whole batches on every agent."""
+        return self.loss_check.calls if self.loss_check else None
 
     @property
     def first_division(self) -> BatchDivision | None:
@@ -167,6 +176,8 @@ class ScriptLoop(StepSupply):
 
     @property
     def mirrors(self) -> bool:
+        if self.calls is not None:
+            return True
         if not (self.keeps_whole and self.loss_check):
             return False
         return self.loss_check.settings.is_exact or self.loss_check.settings.reduction == "other"
@@ -181,11 +192,48 @@ class ScriptLoop(StepSupply):
         """Whether the next gradient will be clipped."""
         return bool(self._clips) or math.isfinite(self.max_norm)
 
+    def begin_round(self) -> None:
+        """Let a loop that sees whole batches take all steps of the round, as if it were alone."""
+        self.whole_round = None
+        if self.calls and self.round_plan and self.num_positions and not self.keeps_whole:
+            self.whole_round = whole = WholeRound(self.round_plan, self.num_positions)
+            self.round_plan = whole.solo_plan
+            self.batch_ratio = 1.0
+            self.upcoming_batches = self._upcoming_whole_steps
+
+    def _upcoming_whole_steps(self) -> list[range]:
+        assert self.whole_round is not None
+        number = (self.open_step and self.open_step.batches.number) or 0
+        return [each for each in map(self.whole_round.positions, (number, number + 1)) if each]
+
+    @property
+    def num_unseen_steps(self) -> int | None:
+        """The remaining steps of the round, if the loop sees all of them."""
+        return None if self.whole_round is None else len(self.whole_round.unseen)
+
+    def compute_gradient(self, indices: Sequence[int], data_epoch: int) -> float:
+        if (whole := self.whole_round) is None:
+            return super().compute_gradient(indices, data_epoch)
+        number = indices[0] // whole.grid
+        while whole.unseen and whole.unseen[0] < number:
+            with suppress(StepSkipped):
+                self.idle_step(data_epoch)
+        if whole.unseen:
+            whole.unseen.popleft()
+        try:
+            return super().compute_gradient(whole.positions(number), data_epoch)
+        except LoopEnded:
+            whole.unseen.clear()
+            raise
+
     def idle_step(self, data_epoch: int, followed_by: Successor = "next step") -> None:
-        """Let the script take a step on batches that do not count, and leave no gradient."""
+        """Let the script take a step whose gradient does not count, and leave no gradient."""
+        positions: Sequence[int] = ()
+        if (whole := self.whole_round) and whole.unseen and followed_by == "next step":
+            positions = whole.positions(whole.unseen.popleft())
         self.optimizer.zero_grad()
         try:
-            self.handoff.ask(StepRequest(data_epoch, (), followed_by))
+            self.handoff.ask(StepRequest(data_epoch, positions, followed_by))
         finally:
             self.optimizer.zero_grad()
 
@@ -364,6 +412,8 @@ class ScriptLoop(StepSupply):
         with ExitStack() as stack:
             if self.loss_check is not None and step.weight:
                 stack.enter_context(self.loss_check.watching(self.edits, not step.current.scale))
+            if self.calls is not None:
+                stack.enter_context(self.calls.backward(loss))
             if step.current.scale and not step.is_weight_stated:
                 stack.enter_context(self._scaling_sums(step, loss, reduction))
             if step.batches.is_whole and not step.is_summed and len(step.parts) < self.accumulate:
@@ -372,6 +422,8 @@ class ScriptLoop(StepSupply):
             has_exchange = self.order is not None and self.order.has_coupled_samples
             yield not has_exchange and step.replace_backward(loss)
         step.num_backward += 1
+        if step.num_backward < len(step.parts):
+            self._begin_calls(step)
         if step.has_queued:
             self._clips = []
         uses_newest = self.pace is Pace.UNKNOWN and self.tracer.lag == 0
@@ -379,6 +431,27 @@ class ScriptLoop(StepSupply):
         if is_waiting and not self._prefetch and (uses_newest or self.pace is Pace.MERGED):
             self._merge(step)
         step.advance()
+
+    def _begin_calls(self, step: OpenStep) -> None:
+        """Follow the model's calls on the next micro-batch, and divide them if agents may."""
+        if (calls := self.calls) is None:
+            return
+        assert isinstance(self._request, StepRequest)
+        number = self._step_number(self._request)
+        if not step.num_backward:
+            calls.begin_step(step.data_epoch, number or 0)
+        whole = self.whole_round if self._request.positions else None
+        calls.begin(whole.share(number or 0) if whole else None)
+
+    def _close_step(self) -> None:
+        super()._close_step()
+        if self.calls is not None:
+            self.calls.suspend()
+
+    def _answer_request(self, answer: float | Exception) -> None:
+        if self.calls is not None:
+            self.calls.end()
+        super()._answer_request(answer)
 
     def _has_linked_batches(self, step: OpenStep) -> bool:
         """Return whether the loss of one micro-batch may depend on another one."""
@@ -546,7 +619,8 @@ class ScriptLoop(StepSupply):
             self._last_step = step.data_epoch, self._step_number(self._request)
         self._report_division(step)
         self._check_rows(step)
-        self.weight = step.finish(len(self._request.positions))
+        weight = step.finish(len(self._request.positions))
+        self.weight = None if self.whole_round else weight
         self.restore_kept_gradients()
         loss = self._loss_factor * self.seen_loss.total() if math.isnan(self.loss) else self.loss
         self.loss = math.nan
@@ -621,6 +695,7 @@ class ScriptLoop(StepSupply):
             self.open_step = self._new_step(request.data_epoch, request.positions, number)
             self.rewind_buffers((request.data_epoch, number))
             self.seen_loss.clear()
+            self._begin_calls(self.open_step)
         self.num_batches += 1
         indices = self.open_step.give()
         self.open_step.advance(may_wait=self.pace is not Pace.ONE_BY_ONE)
@@ -647,6 +722,8 @@ class ScriptLoop(StepSupply):
     def _end_step(self, answer: float | Exception) -> None:
         """Respond to the worker, and open the next step if the script holds its first batch."""
         prefetch = self._prefetch
+        if self.calls is not None:
+            self.calls.end()
         if self.turns is not None:
             self.turns.end_step()
         self._close_step()
@@ -671,6 +748,7 @@ class ScriptLoop(StepSupply):
         if not request.positions:
             step.parts = tuple(replace(part, scale=0.0) for part in step.parts)
         step.advance()
+        self._begin_calls(step)
         if request.positions and prefetch.plan is not None and self.round_plan is not None:
             is_same_step = step.batches.number == self._step_number(request)
             have_all_stayed = prefetch.plan.leases.keys() <= self.round_plan.leases.keys()

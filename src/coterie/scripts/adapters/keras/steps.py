@@ -37,11 +37,11 @@ from coterie.scripts.adapters.keras.state import (
 from coterie.scripts.adapters.patching import announce_batch_size
 from coterie.scripts.adapters.script_batches import ScriptBatches
 from coterie.scripts.adapters.shared_steps import SharedSteps
-from coterie.scripts.adapters.step_shares import Share
 from coterie.scripts.user_loop.batches.data_fingerprint import project
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.losses.loss_check import DECLARED
 from coterie.scripts.user_loop.steps.script_calls import wrap_backward
+from coterie.scripts.user_loop.steps.step_share import Share
 from coterie.tasks.keras import keras_layers
 
 NUM_CHECKED_VALUES = 4096  # of each tensor in a batch
@@ -92,7 +92,8 @@ class KerasSteps(Optimizer):
             positions: Any = range(epoch_steps * size)
             batches = ScriptBatches(DataLoader(positions, size, collate_fn=collate))
             batches.begin_epoch(0)
-            self.shared = SharedSteps(me, SharedWeights(net), self, batches, 1, 0, "mean")
+            settings = me.check_settings("mean")
+            self.shared = SharedSteps(me, SharedWeights(net), self, batches, 1, 0, settings)
         self.shared.loop.may_stream = False
         wrap_backward(self._around_backward)
         announce_batch_size(me, "Keras", size, 1)

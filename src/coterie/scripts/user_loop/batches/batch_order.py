@@ -60,7 +60,7 @@ class BatchOrder:
     ) -> None:
         self._samples = samples
         self._accumulate = accumulate
-        self._seed = seed
+        self.seed = seed
         self._report = report
         self._reported_epoch = -1
         self.has_coupled_samples = False  # whether agents compute on each whole batch together
@@ -120,7 +120,7 @@ class BatchOrder:
         elif isinstance(self._samples, WorkerStream):
             indices = self._samples.batches[number]
         elif not self.is_sequential:
-            shuffled = epoch_order(len(self._samples), self._seed, epoch, ())
+            shuffled = epoch_order(len(self._samples), self.seed, epoch, ())
             indices = shuffled[start : start + len(indices)].tolist()
         if isinstance(self._samples, Streamed | Transformed):  # numbered through all epochs
             return [epoch * len(self._samples) + index for index in indices]

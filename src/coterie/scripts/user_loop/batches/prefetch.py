@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import multiprocessing
 import os
-import random
 import signal
 import threading
 import time
@@ -18,21 +17,23 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
 from coterie.machine.compute.torch_device import active_accelerator
+from coterie.machine.dependencies.python_random import seed_python_states
 from coterie.machine.dependencies.torch_internals import tree_map
 from coterie.machine.processes.parent_process import ProcessWatchdog, die_with_parent
-from coterie.tasks.datasets.passes import Streamed
+from coterie.tasks.datasets.passes import Streamed, seeded_rng
 from coterie.tasks.datasets.samples import MapStyle
 from coterie.tasks.sharing.receiver import locate
+from coterie.training.random_state import derive_seed
 
 MIN_SAMPLE_FETCH_S = 1e-3  # of a sample: receiving it from a worker takes up to half of that
 
 WorkerInit = Callable[[int], None]
+SeededIndex = tuple[int, int]
 
 
 def fetch_batch(
@@ -43,11 +44,14 @@ def fetch_batch(
     >>> fetch_batch(DataLoader([1, 2, 3]), [2, 0])
     tensor([3, 1])
     """
-    dataset: Any = loader.dataset if samples is None else samples
-    fetch_many = getattr(dataset, "__getitems__", None)
     return loader.collate_fn(
-        fetch_many(list(indices)) if fetch_many else [dataset[i] for i in indices]
+        _fetch_samples(loader.dataset if samples is None else samples, indices)
     )
+
+
+def _fetch_samples(dataset: Any, indices: Sequence[int]) -> Any:
+    fetch_many = getattr(dataset, "__getitems__", None)
+    return fetch_many(list(indices)) if fetch_many else [dataset[i] for i in indices]
 
 
 def pin_if_asked(loader: DataLoader[Any], batch: Any) -> Any:
@@ -120,6 +124,34 @@ def unpack_samples(packed_samples: PackedSamples) -> list[Any]:
     return restored
 
 
+class SeededSamples:
+    """Fetches each sample with a seed of its own.
+
+    Agents that load the same batch then augment it alike, whichever of their processes fetch it.
+    """
+
+    def __init__(self, samples: Any) -> None:
+        vars(self)["_samples"] = samples
+
+    def __getitems__(self, keys: Sequence[SeededIndex]) -> Any:
+        fetched = []
+        for index, seed in keys:
+            torch.default_generator.manual_seed(seed)
+            seed_python_states(seed % 2**32, seed)
+            found = _fetch_samples(self._samples, [index])
+            if not isinstance(found, list) or len(found) != 1:  # The dataset collates by itself.
+                return _fetch_samples(self._samples, [index for index, _ in keys])
+            fetched += found
+        return fetched
+
+    # A `worker_init_fn` finds this object as its worker's dataset.
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_samples"), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._samples, name, value)
+
+
 class BatchFetcher:
     """Fetches a loader's batches by sample numbers.
 
@@ -131,7 +163,9 @@ class BatchFetcher:
         loader: DataLoader[Any],
         samples: Any,
         likely_next_batch: Callable[[Sequence[int]], Sequence[int]],
+        seed: int = 0,
     ) -> None:
+        self._seed = seed
         self._loader = loader
         self._samples = samples
         self._likely_next_batch = likely_next_batch
@@ -142,15 +176,17 @@ class BatchFetcher:
         if self._has_workers and self._is_remote:  # Only a forked worker can reach the source.
             context = loader.multiprocessing_context or multiprocessing
             self._has_workers = context.get_start_method() == "fork"
-        self._seeds: torch.Generator | None = None  # of the workers
-        self._requested: list[list[int]] = []  # of each worker
+        self._epoch = 0
+        self._requested: list[list[SeededIndex]] = []  # of each worker
         self._arriving: Iterator[PackedSamples] = iter(())
 
-    def begin_epoch(self) -> None:
+    def begin_epoch(self, epoch: int) -> None:
         """End the workers, unless the loader has `persistent_workers`.
 
         Workers hold a copy of the dataset, so only new ones see what the script has changed in it.
+        `epoch` is a number that differs between epochs, but not between agents.
         """
+        self._epoch = epoch
         if not self._loader.persistent_workers:
             self._workers, self._arriving = None, iter(())
             self._requested.clear()
@@ -161,7 +197,7 @@ class BatchFetcher:
             self._start_workers()
         if self._workers is None:
             return self._fetch_in_process(indices)
-        if [i for part in self._requested for i in part] != list(indices):
+        if [each for part in self._requested for each in part] != self._seeded(indices):
             self._request(indices)
         samples = [sample for part in self._arriving for sample in unpack_samples(part)]
         self._request(self._likely_next_batch(indices))
@@ -171,7 +207,12 @@ class BatchFetcher:
         if self._is_remote:
             self._receive(indices)
         began_s = time.perf_counter()
-        batch = fetch_batch(self._loader, indices, self._samples)
+        if self._has_workers:
+            with seeded_rng(0):  # The script's own numbers must not depend on who fetches.
+                samples = SeededSamples(self._samples).__getitems__(self._seeded(indices))
+            batch = self._loader.collate_fn(samples)
+        else:
+            batch = fetch_batch(self._loader, indices, self._samples)
         is_slow = time.perf_counter() - began_s >= MIN_SAMPLE_FETCH_S * len(indices)
         # A deterministic run must not depend on a clock.
         if self._has_workers and (is_slow or torch.are_deterministic_algorithms_enabled()):
@@ -186,22 +227,28 @@ class BatchFetcher:
             dataset.cache.plan([(dataset.store, rows)])
 
     def _start_workers(self) -> None:
-        if self._seeds is None:
-            # Workers draw other numbers than those of other agents, and the global generator none.
-            self._seeds = torch.Generator()
-            self._seeds.set_state(torch.get_rng_state())
-        self._workers = start_workers(self._loader, self._samples, self._requested, self._seeds)
+        seeds = torch.Generator().manual_seed(derive_seed(self._seed, self._epoch))
+        samples = SeededSamples(self._samples)
+        self._workers = start_workers(self._loader, samples, self._requested, seeds)
+
+    def _seeded(self, indices: Sequence[int]) -> list[SeededIndex]:
+        seed = derive_seed(self._seed, self._epoch, [*indices])
+        return [(index, seed + row) for row, index in enumerate(indices)]
 
     def _request(self, indices: Sequence[int]) -> None:
         """Have the workers fetch these samples instead of the ones requested earlier."""
         assert self._workers is not None
         size = max(1, -(-len(indices) // self._loader.num_workers))
-        self._requested[:] = [list(indices[at : at + size]) for at in range(0, len(indices), size)]
+        seeded = self._seeded(indices)
+        self._requested[:] = [seeded[at : at + size] for at in range(0, len(seeded), size)]
         self._arriving = iter(self._workers) if self._requested else iter(())
 
 
 def start_workers(
-    loader: DataLoader[Any], samples: Any, requested: list[list[int]], generator: torch.Generator
+    loader: DataLoader[Any],
+    samples: Any,
+    requested: list[list[SeededIndex]],
+    generator: torch.Generator,
 ) -> DataLoader[Any]:
     """Make workers like the loader's, which fetch what `requested` holds when iterated."""
     return DataLoader(
@@ -209,7 +256,7 @@ def start_workers(
         batch_sampler=requested,
         collate_fn=pack_samples,
         num_workers=loader.num_workers,
-        worker_init_fn=tied_to_agent(partial(_init_worker, loader.worker_init_fn)),
+        worker_init_fn=tied_to_agent(loader.worker_init_fn),
         multiprocessing_context=loader.multiprocessing_context,
         timeout=loader.timeout,
         persistent_workers=True,
@@ -234,13 +281,3 @@ def _tie_to_agent(is_from_main_thread: bool, init: WorkerInit | None, number: in
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     if init is not None:
         init(number)
-
-
-def _init_worker(user_init: WorkerInit | None, number: int) -> None:
-    seed = torch.initial_seed()
-    if user_init is not None:
-        user_init(number)
-    # It may have seeded all agents' workers alike.
-    torch.manual_seed(seed)
-    random.seed(seed)
-    np.random.seed(seed % 2**32)

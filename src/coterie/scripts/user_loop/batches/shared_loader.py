@@ -72,7 +72,8 @@ class SharedLoader(LoaderProxy):
         self._device = torch.device(device)
         self._warn = warn
         self._samples: Any = loader.dataset if samples is None else samples
-        self._fetcher = BatchFetcher(loader, self._samples, loop.likely_next_batch)
+        seed = loop.order.seed if loop.order else 0
+        self._fetcher = BatchFetcher(loader, self._samples, loop.likely_next_batch, seed)
         self._first_sizes: dict[str, int] = {}  # in the first epoch
         self._trains_without_grad = False  # as a generator under no_grad that feeds the loop
         self._open: _Iteration | None = None  # the one that gave the latest batch, until it ends
@@ -108,7 +109,7 @@ class SharedLoader(LoaderProxy):
         loop.enter_epoch(self._start_worker)
         self._open = iteration = _Iteration(num_calls)
         loop.is_peeking = not (loop.reads_ahead and loop.is_in_step)
-        self._fetcher.begin_epoch()
+        self._fetcher.begin_epoch(loop.num_epochs)
         try:
             while (indices := loop.next_batch()) is not None:
                 num_seen += 1

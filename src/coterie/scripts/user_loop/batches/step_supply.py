@@ -23,6 +23,7 @@ from coterie.scripts.user_loop.steps.micro_batches import (
     split_step,
 )
 from coterie.scripts.user_loop.steps.open_step import OpenStep, restore_buffers
+from coterie.scripts.user_loop.steps.whole_round import WholeRound
 from coterie.scripts.user_loop.thread_handoff import (
     StepRequest,
 )
@@ -73,6 +74,7 @@ class StepSupply(WorkerRequests):
         self.upcoming_batches: UpcomingBatches = tuple
         self.round_plan: RoundPlan | None = None
         self.keeps_whole = False
+        self.whole_round: WholeRound | None = None  # if agents divide only the model's calls
         self._first_buffers: tuple[object, list[Tensor]] = None, []  # a step, and those before it
         self.open_step: OpenStep | None = None
         self.pace, self.tracer = Pace.UNKNOWN, BatchTracer()
@@ -101,7 +103,9 @@ class StepSupply(WorkerRequests):
         """Save the buffers before a mirrored step, or restore them if that step is repeated."""
         if self._first_buffers[0] == step:
             restore_buffers(self.model, self._first_buffers[1])
-        elif self.mirrors and self.round_plan and len(self.round_plan.leases) > 1:
+        elif self.whole_round or (
+            self.mirrors and self.round_plan and len(self.round_plan.leases) > 1
+        ):
             self._first_buffers = step, [buffer.clone() for buffer in self.model.buffers()]
         else:
             self._first_buffers = None, []
@@ -165,7 +169,8 @@ class StepSupply(WorkerRequests):
     ) -> StepBatches:
         """Return the micro-batches at some positions, or filler for step `number` without any."""
         has_batches = bool(positions) or (self.mirrors and number is not None)
-        if self.order is not None and has_batches and self.keeps_whole and self.round_plan:
+        is_whole = self.keeps_whole or self.whole_round is not None
+        if self.order is not None and has_batches and is_whole and self.round_plan:
             # A loop that fetches a whole step first would count the filler's targets.
             is_padded = self.pace not in (Pace.WITHIN_STEP, Pace.MERGED)
             return self.order.whole_step(

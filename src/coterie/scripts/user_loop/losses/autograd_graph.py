@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from coterie.machine.dependencies.torch_internals import saved_by
+from coterie.machine.dependencies.torch_internals import result_dtypes, saved_by
 
 Node = Any
 SUM_REDUCTION = 2  # as torch's loss functions save it
@@ -73,6 +73,19 @@ def is_gathered(root: Node) -> bool:
             return False  # a single value may be a learned temperature
         is_found |= GATHERED in node.metadata
     return is_found
+
+
+def is_scaled_for_precision(loss: Tensor) -> bool:
+    """Return whether a gradient scaler has multiplied this loss."""
+    return any(LOSS_SCALING in node.metadata for node in walk(loss.grad_fn, is_scaling))
+
+
+def rounding_tolerance(value: Tensor) -> float:
+    """Return the relative error that rounding explains, given the precision of a value's graph."""
+    dtypes = [dtype for node in walk(value.grad_fn) for dtype in result_dtypes(node)]
+    if any(dtype.is_floating_point and dtype.itemsize < 4 for dtype in (value.dtype, *dtypes)):
+        return 1e-2
+    return 1e-5 if value.is_cpu else 2e-3  # GPUs may multiply in TensorFloat-32
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,9 @@
 """Finds out whether agents may cut a script's micro-batches without changing its gradient.
 
-An exact run begins with whole micro-batches. An agent that has seen only known losses for a few
-steps tells the coordinator, whose blocks then allow cuts for all agents at once. Every later loss
-is checked too, because a script may change it.
+A run begins with whole micro-batches. An agent that has seen only known losses for a few steps
+tells the coordinator, whose blocks then allow cuts for all agents at once. Every later loss is
+checked too, because a script may change it. A loop that sees whole batches may have any loss, and
+`DividedCalls` checks its model instead.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NoReturn
 
 import torch
@@ -19,11 +21,11 @@ from torch import Tensor, nn
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_internals import (
     BatchNorm,
-    result_dtypes,
     saved_by,
     uncompiled,
 )
 from coterie.machine.dependencies.torch_modules import base_model
+from coterie.scripts.user_loop.calls.divided_calls import DividedCalls
 from coterie.scripts.user_loop.losses import autograd_graph as graph
 from coterie.scripts.user_loop.losses.autograd_graph import Node, StandardLoss
 from coterie.scripts.user_loop.losses.cut_trial import (
@@ -35,6 +37,7 @@ from coterie.scripts.user_loop.losses.cut_trial import (
 from coterie.scripts.user_loop.losses.model_calls import ModelCalls
 from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, Reduction
 from coterie.scripts.user_loop.steps.gradient_edits import GradientWatch
+from coterie.scripts.user_loop.steps.step_collectives import Peers
 from coterie.tasks.loss_weights import script_weight
 from coterie.transport.control.messages import BatchDivision
 
@@ -50,17 +53,28 @@ LINKED = "the loop fetches batches early or carries state between them"
 DETERMINISTIC = "a deterministic run cannot change how it divides them"
 EDITED = "the script changes gradients before the optimizer step"
 _DECLARE = "declare a mean or a sum over independent samples with `--set loss_reduction=mean|sum`"
-WHOLE_WARNING = (
+READ_NORM = "the script reads the norm of its gradient before the optimizer step"
+BUFFERS = "training changes buffers of the model"
+TURNS = "several optimizers step in turns"
+_DECLARE_SHARES = (
+    "give the loop only each agent's samples with `--set loss_reduction=mean|sum` if its loss is a "
+    "mean or a sum over independent samples and it prints no totals of training batches"
+)
+WHOLE_ADVICE = (
     "Agents train on whole micro-batches, because {problem}. {limit} For more parallelism, "
     "{remedies}."
 )
-EDITED_WARNING = (
+EDITED_ADVICE = (
     f"One agent computes each step, because {EDITED}. For more parallelism, add penalties to the "
     "loss, and clip only once in each step, with `clip_grad_norm_` or `clip_grad_value_`."
 )
+READ_NORM_ADVICE = (
+    f"One agent computes each step, because {READ_NORM}. For more parallelism, read the result of "
+    "`clip_grad_norm_` only after `optimizer.step()`."
+)
 APPROXIMATE_WARNING = (
-    "The result may only approximate that of one machine, because agents cut micro-batches and "
-    "{problem}. Use --exact to keep them whole{remedy}."
+    "The strategy that you have named cuts micro-batches although {problem}, so the result only "
+    "approximates that of one machine. Remove --strategy to keep them whole{remedy}."
 )
 HOOK_WARNING = (
     "A gradient hook on a parameter sees only each agent's part of the gradient, because the "
@@ -86,10 +100,12 @@ class CheckSettings:
     """What the job and the script have stated, and how the check reaches the run."""
 
     reduction: Reduction
-    is_exact: bool
+    is_exact: bool  # whether micro-batches are cut only where that gives the same gradient
     is_deterministic: bool
     tell: Callable[[BatchDivision], None]
     warn: Callable[[str], None]
+    get_peers: Callable[[], Peers | None] | None = None  # if the loop sees whole batches
+    seed: int = 0
 
 
 class LossCheck:
@@ -115,10 +131,17 @@ class LossCheck:
         self._norms = [each for each in norms if not isinstance(each, shared)]
         self.problem = DECLARED if settings.reduction == "other" else ""
         self._is_confirmed = self._is_declared and not self._norms
-        if settings.is_exact and settings.is_deterministic and not self._is_confirmed:
+        self.calls: DividedCalls | None = None
+        if settings.get_peers is not None:
+            self.calls = DividedCalls(model, settings.seed, settings.get_peers, self._restart_whole)
+            self.calls.refuse(self.problem)
+            self._norms = []
+            self._is_confirmed = settings.is_deterministic
+        elif settings.is_exact and settings.is_deterministic and not self._is_confirmed:
             self.refuse(DETERMINISTIC)
         self._batch: Any = None
         self._items: Sequence[Any] = ()
+        self._buffers: list[tuple[Tensor, Tensor]] = []  # and their values before the batch
         self._first_weights: list[Tensor] | None = None
         self._first_terms: set[str] | None = None
         self._trial: CutTrial | None = None
@@ -134,15 +157,27 @@ class LossCheck:
 
     def _division(self, num_parts: int) -> BatchDivision:
         """Return what is known so far, for steps that have so many independent micro-batches."""
+        calls = self.calls
+        division = partial(BatchDivision, num_parts=num_parts, divides_calls=calls is not None)
+        if self.problem == DECLARED:
+            return division(cuts="never")
+        if self.problem and self.settings.is_exact:
+            return division(cuts="never", advice=self._advice(num_parts))
         if self.problem:
-            is_required = self.settings.is_exact or self.problem == DECLARED
-            return BatchDivision(cuts="never" if is_required else "inexact", num_parts=num_parts)
-        is_open = self.settings.is_exact and not self._is_confirmed
-        return BatchDivision(cuts="untested" if is_open else "exact", num_parts=num_parts)
+            return division(cuts="inexact")
+        if self.settings.is_exact and not self._is_confirmed:
+            return division(cuts="untested")
+        if calls is None:
+            return division(cuts="exact")
+        return division(
+            cuts="exact", num_exchanges=calls.num_exchanges, exchanged_bytes=calls.num_bytes
+        )
 
     def refuse(self, problem: str) -> None:
         """Note a reason against cuts. The first one holds for the rest of the run."""
         self.problem = self.problem or problem
+        if self.calls is not None:
+            self.calls.refuse(problem)
 
     def watching(self, edits: GradientWatch, is_filler: bool) -> AbstractContextManager[None]:
         """Return the context of a backward pass, after which an exact run looks for edits."""
@@ -157,10 +192,18 @@ class LossCheck:
         edits.forget()
         if is_shared and self._is_declared and edits.has_hooks:
             self.settings.warn(HOOK_WARNING)
-        if edits.has_edits and self.settings.is_exact:
-            self.problem = EDITED
-            if is_shared:
+        has_read_norm = edits.has_read_norm and self.calls is not None
+        if (edits.has_edits and self.settings.is_exact) or has_read_norm:
+            self.refuse(EDITED)
+            self.problem = EDITED if edits.has_edits else READ_NORM
+            if is_shared or (self.calls and self.calls.has_divided):
                 self._request_restart(self._division(1), "`--agents 1`")
+
+    def _restart_whole(self) -> NoReturn:
+        assert self.calls is not None
+        self.refuse(self.calls.problem)
+        division = self._division(self._sizes.accumulate)
+        self._request_restart(division, "`--set loss_reduction=other`")
 
     def _request_restart(self, division: BatchDivision, remedy: str) -> NoReturn:
         """End the script before its step. The error counts only if the run does not restart."""
@@ -170,17 +213,19 @@ class LossCheck:
 
     def note_linked_batches(self, has_weights: bool) -> None:
         """Note that losses cannot be matched with batches, so that cuts need a declaration."""
-        if not (self._is_declared or has_weights):
+        if not (self._is_declared or has_weights or self.calls):
             self.refuse(LINKED)
         self.accept()
 
     def watch(self, batch: Any, items: Sequence[Any]) -> None:
         """Note the batch that the script trains on next, and the samples that it was made of."""
-        if not (self.problem or self._is_declared):
+        if not (self.problem or self._is_declared or self.calls):
             self._batch = batch
             self._items = items
             self._is_unread = True
             self._calls.watch(batch)
+            if self.settings.is_exact and not self._is_confirmed:
+                self._buffers = [(each, each.clone()) for each in self._model.buffers()]
 
     def read(self, loss: Tensor, num_batches: int, is_linked: bool = False) -> Reduction:
         """Check a loss before its backward pass. Return its reduction, or "auto" if it is unknown.
@@ -191,6 +236,8 @@ class LossCheck:
         try:
             if self._is_declared:
                 return self.settings.reduction
+            if self.calls is not None:
+                return "auto"
             if is_linked or self.problem:
                 raise UnknownLoss(LINKED)
             if not self._is_framework and graph.is_gathered(loss.grad_fn):
@@ -223,6 +270,9 @@ class LossCheck:
         self._has_read = True
         if any(norm.training or norm.running_mean is None for norm in self._norms):
             self.refuse(BATCH_NORM)
+        buffers, self._buffers = self._buffers, []
+        if not all(torch.equal(*pair) for pair in buffers):
+            self.refuse(BUFFERS)
 
     def end_step(self, num_parts: int, has_cut: bool, can_repeat: bool = False) -> bool:
         """Tell the run what is known, and return whether this agent's gradient may be used.
@@ -233,10 +283,15 @@ class LossCheck:
             self.refuse(NOT_STANDARD)
             self.accept()
         self._num_steps = self._num_steps + self._has_read
+        if self.calls is not None:
+            self.calls.end_step()
+            self.problem = self.problem or self.calls.problem
+            self._is_confirmed |= self.calls.num_exchanges > 0
+            has_cut = self.calls.has_cut
         self._has_read = False
         if self._num_steps >= NUM_TRIAL_STEPS:
             self._confirm()
-        division = self._division(1 if self.problem == EDITED else num_parts)
+        division = self._division(1 if self.problem in (EDITED, READ_NORM, BUFFERS) else num_parts)
         self.settings.tell(division)
         is_wrong = bool(self.problem) and has_cut and self.settings.is_exact
         if is_wrong and not can_repeat:
@@ -244,15 +299,18 @@ class LossCheck:
         if self.problem and has_cut and not is_wrong:
             remedy = "" if self.problem in (BATCH_NORM, DECLARED) else f", or {_DECLARE}"
             self.settings.warn(APPROXIMATE_WARNING.format(problem=self.problem, remedy=remedy))
-        elif division.cuts == "never" and self.problem != DECLARED:
-            self.settings.warn(self._whole_warning(num_parts))
         return not is_wrong
 
-    def _whole_warning(self, num_parts: int) -> str:
+    def _advice(self, num_parts: int) -> str:
         if self.problem == EDITED:
-            return EDITED_WARNING
-        remedies = [] if self.problem == LINKED else ["accumulate more micro-batches in each step"]
-        if self.problem != BATCH_NORM:
+            return EDITED_ADVICE
+        if self.problem == READ_NORM:
+            return READ_NORM_ADVICE
+        can_accumulate = self.problem not in (LINKED, TURNS, BUFFERS)
+        remedies = ["accumulate more micro-batches in each step"] if can_accumulate else []
+        if self.calls is not None:
+            remedies.append(_DECLARE_SHARES)
+        elif self.problem not in (BATCH_NORM, BUFFERS):
             remedies.append(_DECLARE)
         if self._is_framework:
             remedies.append("use `--script-mode real-ranks`")
@@ -260,9 +318,8 @@ class LossCheck:
             remedies.append("convert the model to SyncBatchNorm")
         agents = f"At most {num_parts} agents" if num_parts > 1 else "Only one agent"
         limit = f"{agents} can work on a step."
-        return WHOLE_WARNING.format(
-            problem=self.problem, limit=limit, remedies=", or ".join(remedies)
-        )
+        remedy = ", or ".join(remedies)
+        return WHOLE_ADVICE.format(problem=self.problem, limit=limit, remedies=remedy)
 
     def _confirm(self) -> None:
         trial, self._trial = self._trial, None
@@ -276,7 +333,9 @@ class LossCheck:
         if self.settings.is_exact and not self._is_confirmed:
             self._needs_trial = self._sizes.batch_size > 1
             if len(self._items) > 1:
-                self._trial = CutTrial(combine, self._items, _tolerance(loss), is_defined)
+                self._trial = CutTrial(
+                    combine, self._items, graph.rounding_tolerance(loss), is_defined
+                )
 
     def _read_standard(self, loss: Tensor, num_batches: int) -> Reduction:
         if (standard := StandardLoss.of(loss)) is None:
@@ -328,11 +387,3 @@ def _keeps_rows(node: Node) -> bool:
 
 def _is_arithmetic(node: Node) -> bool:
     return graph.kind(node) in ("Add", "Sub", "ToCopy") or graph.is_scaling(node)
-
-
-def _tolerance(loss: Tensor) -> float:
-    """Return the relative error that rounding explains, given the precision of a loss's graph."""
-    nodes = graph.walk(loss.grad_fn)
-    if any(dtype.itemsize < 4 for node in nodes for dtype in result_dtypes(node)):
-        return 1e-2
-    return 1e-5 if loss.is_cpu else 2e-3  # GPUs may multiply in TensorFloat-32

@@ -66,6 +66,7 @@ class GradientWatch:
         self._clipped: set[int] = set()  # the parameters whose clipping was deferred
         self.has_edits = False
         self.has_hooks = False
+        self.has_read_norm = False  # that clipping has returned, before the step
 
     def note_hooks(self) -> None:
         """Look for gradient hooks without counting them as edits."""
@@ -105,6 +106,10 @@ class GradientWatch:
             raise JobError(EDIT_AFTER_CLIP_ERROR)
         self.has_edits |= not now.items() <= before.items() if self.may_drop else now != before
 
+    def note_read_norm(self) -> None:
+        """Note that the script reads the norm that clipping has returned."""
+        self.has_read_norm |= self._marks is not None
+
     def forget(self) -> None:
         """Stop comparing until the next backward pass."""
         self._marks = None
@@ -122,6 +127,12 @@ def _checksum(gradient: Tensor) -> Tensor:
     values = torch.view_as_real(values.resolve_conj()) if values.is_complex() else values
     dtype = _INTEGERS[values.element_size()]
     return values.view(dtype).sum(dtype=dtype)
+
+
+def note_read_norm() -> None:
+    """Note that this thread reads a norm that may cover only its own gradient."""
+    if (watch := _current.get(None)) is not None:
+        watch.note_read_norm()
 
 
 @contextmanager

@@ -20,7 +20,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from coterie.machine.dependencies.torch_internals import tree_flatten
 from coterie.scripts.user_loop.losses.autograd_graph import LOSS_SCALING
+from coterie.scripts.user_loop.steps.gradient_edits import note_read_norm
 
 Clip = Callable[[], Any]  # clips the gradient that its parameters have when it is called
 # Where a script's calls go: given a call and its parameters, whether it was taken over.
@@ -44,12 +46,36 @@ def _pass_on(clip: Callable[..., Any], own_result: Callable[..., Any]) -> Callab
     @functools.wraps(clip)
     def passes_on(parameters: Tensor | Iterable[Tensor], *args: Any, **options: Any) -> Any:
         given = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+        returned: list[Tensor] = []
+
+        def clip_combined() -> Any:
+            result = clip(given, *args, **options)
+            for norm in returned:
+                norm.__class__ = Tensor
+                norm.copy_(result)
+            return result
+
         take_over = _take_over.get(None)
-        if take_over is not None and take_over(lambda: clip(given, *args, **options), given):
-            return own_result(given, *args, **options)
-        return clip(given, *args, **options)
+        if take_over is None or not take_over(clip_combined, given):
+            return clip(given, *args, **options)
+        if (own := own_result(given, *args, **options)) is None:
+            return None
+        returned.append(own.as_subclass(_PendingNorm))
+        return returned[0]
 
     return passes_on
+
+
+class _PendingNorm(Tensor):
+    """The norm of this agent's gradient, which the step replaces by that of the combined one."""
+
+    @classmethod
+    def __torch_function__(cls, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        note_read_norm()
+        for each in tree_flatten((args, kwargs))[0]:
+            if isinstance(each, cls):
+                each.__class__ = Tensor  # type: ignore[assignment]
+        return func(*args, **(kwargs or {}))
 
 
 def _own_norm(

@@ -6,6 +6,7 @@ The worker waits for the script's gradient meanwhile, so the script's thread can
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor
@@ -13,6 +14,16 @@ from torch import Tensor
 from coterie.agents.group.member import GroupMember
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
+
+
+@dataclass(frozen=True)
+class Peers:
+    """The agents that pass through a step together."""
+
+    rank: int
+    num: int
+    sum: Callable[[Tensor], Tensor]  # returns its argument once an agent has failed
+    is_intact: Callable[[], bool]
 
 
 class StepCollectives:
@@ -27,9 +38,24 @@ class StepCollectives:
     def has_peers(self) -> bool:
         """Whether other agents are computing the same step."""
         member = self.member
-        is_intact = member.membership.version > self._aborted_version
         is_common = member.is_computing and member.active_strategy.has_common_steps
-        return is_intact and is_common and len(member.membership.members) > 1
+        return self._is_intact() and is_common and len(member.membership.members) > 1
+
+    def _is_intact(self) -> bool:
+        return self.member.membership.version > self._aborted_version
+
+    def peers(self) -> Peers | None:
+        """Return the agents that pass through the same step, even if each takes a local step."""
+        member = self.member
+        members = member.membership.members
+        if not (member.is_computing and self._is_intact() and len(members) > 1):
+            return None
+        # Another agent may have taken the local steps of a round in an earlier group.
+        is_new = member.committed_round >= member.last_valid_round
+        strategy = member.active_strategy
+        if not (strategy.has_common_steps or (strategy.is_in_lockstep and is_new)):
+            return None
+        return Peers(members.index(member.name), len(members), self._sum, self._is_intact)
 
     def sum(self, tensor: Tensor) -> Tensor:
         """Return the sum over all agents, or the tensor itself if there are no peers.
@@ -37,7 +63,10 @@ class StepCollectives:
         If an agent fails, the script finishes the step on its own values. The next group discards
         that gradient and repeats the step.
         """
-        if not self.has_peers:
+        return self._sum(tensor) if self.has_peers else tensor
+
+    def _sum(self, tensor: Tensor) -> Tensor:
+        if not self._is_intact():
             return tensor
         # After a failure, streamed gradients could be mistaken for the sums that were left out.
         self.member.learner.edits_gradients = True

@@ -1,0 +1,1 @@
+"""Divides the model calls of a script whose loop sees whole batches on every agent."""

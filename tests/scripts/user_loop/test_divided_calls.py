@@ -1,0 +1,237 @@
+"""A loop sees whole batches and outputs, while each agent computes only its rows of the model."""
+
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.testing import assert_close
+from torch.utils.data import DataLoader, TensorDataset
+
+from coterie.errors import JobError
+from coterie.scripts.user_loop.api import SingleAgent
+from coterie.scripts.user_loop.calls import call_trial, divided_calls, outputs
+from coterie.scripts.user_loop.calls.rows import Arguments
+from coterie.transport.control import messages
+from tests.support.plain_loops import initialised, seeded
+from tests.support.script_threads import STOP, group, offer, run_agents, steps
+
+X = torch.randn(32, 3, generator=seeded(), dtype=torch.float64)
+Y = (X[:, 0] > 0).long() + (X[:, 1] > 1)
+CALL_STEPS = {"loss_reduction": "auto"}
+
+
+class Net(nn.Module):
+    def __init__(self, norm=nn.Identity):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(3, 4), norm(4), nn.Tanh(), nn.Linear(4, 3))
+
+    def forward(self, x):
+        return self.layers(x)
+
+
+class OwnLoss(Net):
+    def forward(self, x, y):
+        logits = self.layers(x)
+        return {"loss": F.cross_entropy(logits, y, ignore_index=1), "logits": logits}
+
+
+class Squeezing(Net):
+    def forward(self, x):
+        return self.layers(x).squeeze()
+
+
+class Centring(Net):
+    def forward(self, x):
+        return self.layers(x - x.mean(0))
+
+
+class Keeping(Net):
+    def forward(self, x):
+        self.hidden = self.layers[0](x)
+        return self.layers[1:](self.hidden)
+
+
+def classify(model, x, y):
+    logits = model(x)
+    return F.cross_entropy(logits, y), logits
+
+
+def contrast(model, x, y):
+    logits = model(x) @ model(x.flip(1)).T
+    return F.cross_entropy(logits, torch.arange(len(x))), logits
+
+
+def summed_with_penalty(model, x, y):
+    logits = model(x)
+    penalty = sum(p.square().sum() for p in model.parameters())
+    return 0.1 * F.cross_entropy(logits, y, reduction="sum") + 0.01 * penalty, logits
+
+
+def chained(model, x, y):
+    logits = model(model(x) - model(x).mean(0))
+    return F.cross_entropy(logits, y), logits
+
+
+def own_loss(model, x, y):
+    found = model(x, y)
+    return found["loss"], found["logits"]
+
+
+def with_hidden(model, x, y):
+    loss, logits = classify(model, x, y)
+    return loss + model.hidden.square().mean(), logits
+
+
+def train(me, net=Net, compute=classify, accumulate=1, in_step=lambda me, model, x: None):
+    model, optimizer = initialised(net())
+    sizes = []
+    model.layers[0].register_forward_hook(lambda _, given, __: sizes.append(len(given[0])))
+    loader = DataLoader(TensorDataset(X, Y), 8 // accumulate)
+    model, optimizer, loader = me.prepare(model, optimizer, loader, accumulate=accumulate)
+    losses, norms, correct = [], [], 0
+    for x, y in loader:
+        in_step(me, model, x)
+        loss, logits = compute(model, x, y)
+        (loss / accumulate).backward()
+        norm = nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        optimizer.step()
+        optimizer.zero_grad()
+        losses.append(loss.item())
+        if accumulate == 1:
+            norms.append(norm.item())
+        correct += (logits.argmax(1) == y).sum().item()
+    return {**model.state_dict(), "losses": losses, "norms": norms, "correct": correct}, sizes[-1]
+
+
+def together(train, shares, make_steps=steps):
+    orders = [group(1, shares), *make_steps(1, 0, 4, shares), offer(1, 1), STOP]
+    return run_agents(train, dict.fromkeys(shares, orders), **CALL_STEPS)
+
+
+def divisions(agent):
+    return [each for each in agent.sent if isinstance(each, messages.BatchDivision)]
+
+
+def assert_as_alone(train, shares, rows):
+    agents = together(train, shares)
+    for agent in agents:
+        assert_close(agent.result[0], train(SingleAgent())[0], rtol=0, atol=1e-6)
+        assert not agent.warnings
+    assert [agent.result[1] for agent in agents] == rows
+    return agents
+
+
+@pytest.mark.parametrize(
+    ("net", "compute", "rows"),
+    [
+        (Net, classify, [5, 2, 1]),
+        (Net, contrast, [5, 2, 1]),
+        (Net, summed_with_penalty, [5, 2, 1]),
+        (Net, chained, [8, 8, 8]),  # The last call takes values with a gradient.
+        (OwnLoss, own_loss, [5, 2, 1]),
+        (Squeezing, classify, [5, 2, 2]),
+        (partial(Net, nn.BatchNorm1d), classify, [5, 2, 1]),
+    ],
+)
+def test_weights_and_totals_are_those_of_one_machine(net, compute, rows):
+    run = partial(train, net=net, compute=compute)
+    agents = assert_as_alone(run, {"a": 5, "b": 2, "c": 1}, rows)
+    assert divisions(agents[0])[-1].cuts == "exact"
+
+
+@pytest.mark.parametrize("net", [Net, partial(Net, nn.BatchNorm1d)])
+def test_an_agent_without_samples_sees_the_same_values(net):
+    assert_as_alone(partial(train, net=net), {"a": 6, "b": 0, "c": 2}, [6, 1, 2])
+
+
+def test_each_accumulated_batch_is_divided():
+    assert_as_alone(partial(train, accumulate=2), {"a": 6, "b": 2}, [3, 1])
+
+
+@pytest.mark.parametrize(
+    ("net", "compute", "problem"),
+    [
+        (Centring, classify, call_trial.MIXES_ROWS),
+        (Keeping, with_hidden, call_trial.KEEPS_VALUES),
+    ],
+)
+def test_a_model_that_cannot_be_divided_receives_whole_batches(net, compute, problem):
+    agents = assert_as_alone(partial(train, net=net, compute=compute), {"a": 5, "b": 3}, [8, 8])
+    [division] = divisions(agents[0])
+    assert division.cuts == "never"
+    assert problem in division.advice
+
+
+def test_a_call_that_only_the_main_process_makes_stalls_nobody():
+    def peek(me, model, x):
+        if me.name == "a":
+            model(x + 1)
+
+    agents = assert_as_alone(partial(train, in_step=peek), {"a": 5, "b": 3}, [8, 8])
+    assert divided_calls.DIFFERING_CALLS in divisions(agents[0])[-1].advice
+
+
+def test_a_loss_on_values_from_a_hook_never_takes_a_divided_step():
+    def with_hooked(model, x, y):
+        hidden = []
+        hook = model.layers[0].register_forward_hook(lambda *given: hidden.append(given[-1]))
+        loss, logits = classify(model, x, y)
+        hook.remove()
+        return loss + hidden[-1].std(0).sum(), logits
+
+    with pytest.raises(JobError, match=divided_calls.INNER_VALUES):
+        together(partial(train, compute=with_hooked), {"a": 5, "b": 3})
+
+
+def test_a_script_never_reads_an_output_that_was_too_large_to_gather(monkeypatch):
+    monkeypatch.setattr(outputs, "MAX_SPARE_BYTES", 0)
+    with pytest.raises(JobError, match="outputs are too large"):
+        together(partial(train, net=OwnLoss, compute=own_loss), {"a": 5, "b": 3})
+
+
+def test_under_local_steps_every_loop_sees_each_batch_whole():
+    def one_round(version, first, stop, shares):
+        _, block, *_ = steps(version, first, stop, shares)
+        local = {"spans": ((0, 32),), "every": 4, "strategy": "local-sgd(4)"}
+        return [offer(version, 0), block.model_copy(update=local)]
+
+    a, b, c = (each.result for each in together(train, {"a": 5, "b": 3, "c": 0}, one_round))
+    assert len(a[0]["losses"]) == 4
+    assert a[0]["losses"] == b[0]["losses"] == c[0]["losses"]
+    assert a[0]["correct"] == b[0]["correct"]
+    assert (a[1], b[1]) == (5, 3)
+
+
+class Mixup(Net):
+    def forward(self, x):
+        return self.layers(x + x[torch.randperm(len(x))] if self.training else x)
+
+
+class Sampling(Net):
+    def forward(self, x):
+        mean = self.layers(x)
+        return mean + torch.randn_like(mean), mean
+
+
+class Causal(Net):
+    def forward(self, x):
+        return self.layers(x.cumsum(0))
+
+
+class Scaled(Net):
+    def forward(self, x):
+        return self.layers(x) / len(x)
+
+
+@pytest.mark.parametrize("net", [partial(Net, lambda _: nn.Dropout(0.5)), Sampling])
+def test_random_layers_may_be_divided(net):
+    plan = call_trial.plan_call(initialised(net())[0], Arguments((X,), {}))
+    assert set(plan.roles) == {outputs.Role.ROWS}
+
+
+@pytest.mark.parametrize("net", [Mixup, Causal, Scaled])
+def test_a_trial_finds_rows_that_depend_on_their_batch(net):
+    with pytest.raises(call_trial.Indivisible, match=call_trial.MIXES_ROWS):
+        call_trial.plan_call(initialised(net())[0], Arguments((X,), {}))
