@@ -61,7 +61,8 @@ def test_the_model_loads_and_the_run_stays_as_it_is(name):
 )
 def test_a_resume_sees_no_changed_setting(name, file):
     words = f"train {file} --resume-from runs/{name} --epochs 2 --set root={Path.cwd()}"
-    assert "changed" not in commands.coterie(words).output
+    changes = [line for line in commands.coterie(words).output.splitlines() if "changed" in line]
+    assert [line.split("changed")[1].strip() for line in changes] == ["until.epochs from 1 to 2"]
     assert json.loads(Path("runs", name, "scoring.json").read_text())["since_s"] == 0
     assert "exactly once" in commands.coterie(f"audit runs/{name}").output
 

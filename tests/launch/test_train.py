@@ -18,7 +18,7 @@ from coterie.config.task_specs import MultiSpec
 from coterie.errors import CoterieError, JobError
 from coterie.launch.start.choose_trainer import RunResult
 from coterie.launch.train import reference_to, train
-from coterie.runs.log.event_log import read
+from coterie.runs.log.event_log import StoredEvents, read
 from coterie.tasks import Autoencoder
 from coterie.tasks.multi_task.task import MultiTask
 from coterie.tasks.multi_task.weighing import DWA
@@ -161,17 +161,16 @@ def test_resume_needs_a_folder(tmp_path):
         run(tmp_path, resume=True)
 
 
-def test_a_resume_warns_that_changed_hyperparameters_are_ignored(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_resume_applies_and_logs_a_changed_schedule(tmp_path: Path) -> None:
     schedule = functools.partial(lr_scheduler.StepLR, step_size=1)
     folder = run(tmp_path, scheduler=schedule).folder
     run(tmp_path, scheduler=schedule, resume=folder)
-    assert "has changed" not in capsys.readouterr().err
-    run(tmp_path, scheduler=functools.partial(schedule, step_size=2), resume=folder)
-    warnings = capsys.readouterr().err
-    assert "`scheduler` has changed" in warnings
-    assert "`optimizer`" not in warnings
+    run(tmp_path, scheduler=functools.partial(schedule, step_size=20), resume=folder)
+    events = [*StoredEvents(folder / "events.jsonl")]
+    changes = [event["settings"] for event in events if event["kind"] == "changed"]
+    assert changes == [{"scheduler.with.step_size": [1, 20]}]
+    rates = [event["learning_rate"] for event in events if event["kind"] == "progress"]
+    assert rates[-1] > 9 * min(rates)
 
 
 def test_a_scheduler_is_part_of_the_job_file(tmp_path: Path) -> None:

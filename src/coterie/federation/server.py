@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -105,7 +106,7 @@ class FederatedRun:
         if saved is not None:
             self._start.resumed_from = f"round {saved.step}"
             self._start.resumed_round = saved.step
-        self._is_resumed = saved is not None
+        self._resumed = saved and replace(saved, files={})  # The files would only take memory.
         self._is_over = False
         self._limits = Limits(owner.job.until)
         self._evaluation = Evaluation(owner, self._rounds, run)
@@ -132,9 +133,11 @@ class FederatedRun:
 
     def _begin(self, warning: str) -> None:
         run = self._run
-        if self._link.is_real and not self._is_resumed:
+        if self._link.is_real and self._resumed is None:
             self._save(is_logged=False)  # store the port before any guest learns it
         run.start(self._start)
+        if self._resumed is not None:
+            run.log_changes(self._resumed)
         signature = self._owner.signature().model_copy(update=self._owner.pins)
         run.log(events.ModelSignature(**signature.model_dump()))
         decision = events.Decision(

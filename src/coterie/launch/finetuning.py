@@ -141,6 +141,25 @@ def _resumed_task(settings: FinetuneSettings, runs: Path, job: Job) -> LanguageM
     return None
 
 
+def with_resumed_rate(job: Job, settings: FinetuneSettings, resume_path: Path | None) -> Job:
+    """Give a resumed job its run's optimizer, except for the settings that the command names."""
+    from coterie.config.job import parse_job
+    from coterie.runs.changed_settings import job_of
+    from coterie.runs.checkpoints.checkpoint import load_resumable
+
+    if resume_path is None:
+        return job
+    before = job_of(load_resumable(resume_path, reads_files=False)[0].meta)
+    if before is None or before.optimizer is None:
+        return job
+    values = job.model_dump(by_alias=True) | {
+        "optimizer": before.optimizer.model_dump(by_alias=True)
+    }
+    given = [each for each in settings.overrides() if each.strip().startswith("optimizer")]
+    optimizer = parse_job(with_overrides(values, given)).optimizer
+    return job.model_copy(update={"optimizer": optimizer})
+
+
 @dataclass
 class ReadyJob:
     """A job that is ready to run."""
@@ -191,7 +210,8 @@ class Finetuning(ReadyJob):
         job = settings.with_invitation(load_job(path), settings.changed_keys)
         own = JobRuns(job, path, runs, is_generated=True)
         resume_path = choose_run(own, own.resume_path(settings.resume, settings.resume_from))
-        job = own.recorded(resume_path)
+        job = own.recorded(resume_path, settings.is_named)
+        job = with_resumed_rate(job, settings, resume_path)
         if not isinstance(prepared, FinetuningJob):
             return ReadyJob(job, resume_path, write_output)
         run = cls(job, resume_path, write_output, prepared, settings.compare)

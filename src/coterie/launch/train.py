@@ -32,6 +32,7 @@ from coterie.machine.console.terminal import outliving_terminal
 from coterie.monitor.error_lines import print_error
 from coterie.monitor.keras_callbacks import KerasCallbacks
 from coterie.monitor.screen import choose_screen
+from coterie.runs.folder.job_runs import name_of_run
 from coterie.runs.limits import BUDGET_KEYS
 from coterie.runs.log.event_text import EventCallback
 from coterie.tasks.base import NamedTask
@@ -284,6 +285,8 @@ def describe_job(
     }
     for key in given.keys() & Job.model_fields.keys():
         data[key] = dict(given[key]) if isinstance(given[key], Mapping) else given[key]
+    if "resume" in given and "name" not in given:
+        data["name"] = name_of_run(Path(given["resume"])) or data["name"]
     data["root"] = str(Path(data["root"]).resolve())
     data |= {"optimizer": reference_to(optimizer)} if optimizer is not None else {}
     data |= {"batch": batch} if batch is not None else {}

@@ -104,3 +104,15 @@ def mark_unrecorded_epochs(events: Iterable[Mapping[str, Any]]) -> Iterator[Mapp
                 event = {**event, "is_unrecorded": True}
             has_gap = not is_logged
         yield event
+
+
+def lacks_first_settings(events: Iterable[Mapping[str, Any]], step: int) -> bool:
+    """Return whether a checkpoint is from before format 6, which added an optimizer's settings."""
+    version = 0
+    is_earlier = False
+    for event in events:
+        if event["kind"] == "run":
+            version = event.get("format_version", 0)
+        elif event["kind"] == "checkpoint" and event.get("step") == step:
+            is_earlier = version < 6
+    return is_earlier

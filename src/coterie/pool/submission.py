@@ -32,6 +32,7 @@ from coterie.pool.refusals import why_not_on
 from coterie.pool.run_claim import release_claim, reserve_run
 from coterie.runs.folder.backup_job import portable_job
 from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.run_folder import is_resumable, resumed_run
 from coterie.runs.log.event_log import WARNING_PREFIX, count_events
 from coterie.runs.log.event_text import printable
 from coterie.transport.fetch.shared_folder import name_files
@@ -189,6 +190,8 @@ def check_training(job: Job, request: Request, resumed: Path | None) -> tuple[Jo
         raise JobError(
             f"A queued job resumes a whole run, and {resumed} is no run folder. Name one."
         )
+    if resumed is not None and resumed_run(job, resumed) is None and is_resumable(resumed):
+        raise JobError(f"A queued job resumes {resumed} under that run's own name. Remove --name.")
     num_agents = job.agents.num_requested
     if job.script is not None and num_agents:  # The world size decides the global batch size.
         job = job.model_copy(update={"ranks": job.ranks or num_agents})

@@ -31,6 +31,7 @@ from coterie.config.support import ignored_settings
 from coterie.errors import EXIT_FAILED, CoterieError, format_size, quoted
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.machine.processes.child_process import EXIT_DONE, EXIT_INTERRUPTED
+from coterie.runs.changed_settings import changed_settings
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.best_weights import (
     BEST_FILE,
@@ -45,6 +46,7 @@ from coterie.runs.checkpoints.failure_rate import checkpoint_interval_s, failure
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
+from coterie.runs.folder.parent import read_parent
 from coterie.runs.folder.requests import take_request
 from coterie.runs.limits import INTERRUPTED, PROGRESS_INTERVAL_S
 from coterie.runs.load_code import weights_summary
@@ -147,10 +149,19 @@ class RunRecorder:
         if resumed is not None:
             fields["resumed_from"] = f"step {resumed.step}"
             fields["resumed_round"] = resumed.meta["round"]
+        if parent := read_parent(self.folder):
+            fields["parent"] = parent.model_dump()
         self._is_running = True
         self.log(events.Run(**fields | event.fields(), format_version=FORMAT_VERSION))
+        if resumed is not None:
+            self.log_changes(resumed)
         for text in filter(None, [warning, *(ignored_settings(self._job) if self._job else ())]):
             self.warn(text)
+
+    def log_changes(self, resumed: LoadedCheckpoint) -> None:
+        """Log the settings that differ from those of the checkpoint that is resumed."""
+        if self._job and (settings := changed_settings(resumed.meta, self._job)):
+            self.log(events.Changed(step=resumed.step, settings=settings))
 
     def log(self, event: events.Record) -> dict[str, Any]:
         """Log and show an event, and return it as it is stored."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -59,6 +59,7 @@ from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
 from coterie.training.local_momentum import MomentumLimit
 from coterie.training.loss_scale import LossScale
+from coterie.training.optimizer_settings import SETTINGS_KEY, describe_settings, keeping_changes
 from coterie.training.optimizer_state import (
     check_optimizer_kind,
     followed_by,
@@ -148,6 +149,7 @@ class ModelLearner:
             trainable = [p for p in self.model.parameters() if p.requires_grad]
             self.optimizer = setup.optimizer(trainable)
         self.scheduler = setup.scheduler(self.optimizer) if setup.scheduler else None
+        self.note_settings()
         self.hooks.start(self.optimizer)
         self._trained_parameters = TrainedParameters(self.model, self.optimizer)
         self._first_layout = self.layout  # the coordinator plans with it
@@ -707,9 +709,25 @@ class ModelLearner:
         state = self.model.state_dict(keep_vars=True)  # includes both names of a tied parameter
         return {name: parts.get(id(value), value) for name, value in state.items()}
 
+    def note_settings(self) -> None:
+        """Remember the hyperparameters with which the optimizer and its scheduler begin."""
+        every = self.setup.scheduler_every
+        self._first_settings = describe_settings(self.optimizer, self.scheduler, every)
+
+    def resuming(self, private: dict[str, Any]) -> AbstractContextManager[None]:
+        """Keep the hyperparameters that have changed, while the block loads a checkpoint."""
+        is_per_step = self.setup.scheduler_every == "step"
+        return keeping_changes(
+            self.optimizer,
+            self.scheduler,
+            self._first_settings,
+            private,
+            lambda: self.num_steps if is_per_step else self.data_epoch,
+        )
+
     def private_state(self) -> dict[str, Any]:
         """Return this agent's own state: optimizer, scheduler, counters and random state."""
-        state: dict[str, Any] = {}
+        state: dict[str, Any] = {SETTINGS_KEY: self._first_settings}
         if any(self._pins.values()):
             state["pins"] = self._pins
         if self.setup.user_loop is not None and self.setup.user_loop.reads_ahead:

@@ -27,6 +27,7 @@ from coterie.migrations.checkpoints import migrate_learner, migrate_split_traine
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.checkpoints.manifest import read_meta, shard_file, shard_files
 from coterie.runs.checkpoints.stored_weights import BEST, find_weights
+from coterie.training.optimizer_settings import SETTINGS_KEY
 from coterie.training.optimizer_state import COUNTS
 from coterie.training.serialization import open_state, pack_state, unpack_state
 from coterie.training.snapshot import MODEL_FILE
@@ -88,6 +89,7 @@ class ShardedState:
             )
         name_of = dict(zip(group.pop("params"), names, strict=True))
         trainer = {key: private[key] for key in ("optimizer_kind", "scheduler", *COUNTS)}
+        trainer[SETTINGS_KEY] = private.get(SETTINGS_KEY)
         places = TensorFiles.open([folder / MODEL_FILE]).places
         return cls(
             _loaded(trainer | {"param_group": group, "other_param_groups": []}),

@@ -10,8 +10,10 @@ import pytest
 
 from coterie.config.job import CallableRef, Job, TaskSpec, load_job
 from coterie.errors import CoterieError, JobError
+from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint import load, save
 from coterie.runs.folder.find_run import reserve_folder
+from coterie.runs.folder.parent import read_parent
 from coterie.runs.folder.run_folder import RunRefused, open_run_folder
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.log.event_log import EventLog
@@ -162,11 +164,13 @@ def test_errors_of_the_run_itself_are_passed_on(tmp_path: Path) -> None:
 
 
 def test_a_copied_checkpoint_is_not_written_to(tmp_path: Path) -> None:
-    copy = tmp_path / "backup" / "step-20"
-    copy.mkdir(parents=True)
+    saved = checkpoint.save(tmp_path / "lost", 20, {"model.safetensors": b"weights"}, {})
+    copy = saved.rename(tmp_path / "step-20")
+    before = [*copy.iterdir()]
     with open_run_folder(job(), tmp_path / "runs", copy) as folder:
         assert folder == tmp_path / "runs" / "small"
-    assert list(copy.iterdir()) == []
+    assert [*copy.iterdir()] == before
+    assert read_parent(folder).folder == str(copy)
 
 
 def test_runs_and_their_checkpoints_are_resumed_in_their_folder(tmp_path: Path) -> None:

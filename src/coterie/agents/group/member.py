@@ -529,10 +529,11 @@ class GroupMember:
         """Resume from a checkpoint with this agent's own state, or else with another agent's."""
         snapshot = Snapshot.from_files(files, self.name)
         weights = with_own_frozen(self.learner, snapshot.weights, files[MODEL_FILE])
-        if state_file(self.name) in files:
-            self.restore_snapshot(replace(snapshot, weights=weights))
-        else:
-            self.copy_peer(replace(snapshot, weights=weights))
+        with self.learner.resuming(snapshot.private):
+            if state_file(self.name) in files:
+                self.restore_snapshot(replace(snapshot, weights=weights))
+            else:
+                self.copy_peer(replace(snapshot, weights=weights))
 
     def take_over(self, chunk: StateChunk) -> None:
         """Receive a chunk of a lone agent's state, and resume from it once it is complete."""

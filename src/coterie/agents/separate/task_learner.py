@@ -273,7 +273,8 @@ class TaskStudent:
                 f"The saved model or state of {self.name} is missing or damaged ({error!r}). "
                 "Train this task from the beginning."
             ) from error
-        self._load_state({**state, "weights": weights})
+        with self._learner.resuming(state["private"]):
+            self._load_state({**state, "weights": weights})
 
     def _state(self) -> dict[str, Any]:
         return {

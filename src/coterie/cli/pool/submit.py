@@ -447,7 +447,7 @@ def _training_job(
 ) -> tuple[Job, Path | None, int]:
     """Return a command's job, the run that it resumes, and the examples that `finetune` counted."""
     from coterie.config.job import load_job
-    from coterie.launch.finetuning import write_job
+    from coterie.launch.finetuning import with_resumed_rate, write_job
     from coterie.launch.start.choose_trainer import script_job
     from coterie.pool.submission import command_job
     from coterie.runs.folder.job_runs import JobRuns
@@ -476,7 +476,10 @@ def _training_job(
         job = script_job(path, given["words"][1:], {}, overrides)
     own = JobRuns(job, path, request.runs, is_generated=command == "finetune")
     resumed = own.resume_path(given["resume"], given["resume_from"])
-    return own.recorded(resumed), resumed, num_train
+    if command != "finetune":
+        return own.recorded(resumed), resumed, num_train
+    job = own.recorded(resumed, settings.is_named)
+    return with_resumed_rate(job, settings, resumed), resumed, num_train
 
 
 def _sweep(

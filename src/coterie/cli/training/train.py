@@ -80,7 +80,10 @@ class StartOptions(RestartOptions):
     resume_from: Annotated[
         Path | None,
         typer.Option(
-            "--resume-from", metavar="PATH", help="Resume from this run folder or checkpoint."
+            "--resume-from",
+            metavar="PATH",
+            help="Resume this run folder or checkpoint. An earlier checkpoint or another name "
+            "gets a new run.",
         ),
     ] = None
 

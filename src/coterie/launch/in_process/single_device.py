@@ -83,7 +83,8 @@ class SingleDeviceRun:
         """Resume from a checkpoint that one or several agents have written."""
         checkpoint.check_layout(self.learner.layout, saved_checkpoint.meta)
         snapshot = Snapshot.from_files(saved_checkpoint.files, AGENT_NAME)
-        self.learner.restore(snapshot.weights, snapshot.private)
+        with self.learner.resuming(snapshot.private):
+            self.learner.restore(snapshot.weights, snapshot.private)
         self._record.restore(saved_checkpoint.meta)
         self._record.patience.restore(self.run.folder, self._record.num_steps)
         self._steps_of_others = self._record.num_steps - self.learner.num_steps

@@ -55,6 +55,11 @@ class FinetuneSettings(RunSettings):
     objective: str | None = None  # of an encoder
 
     @property
+    def is_named(self) -> bool:
+        """Whether the user has chosen the name of the run."""
+        return any(each.partition("=")[0].strip() == "name" for each in self.overrides())
+
+    @property
     def fraction_or_file(self) -> float | str | None:
         return None if self.validation is None else _fraction_or_file(str(self.validation))
 

@@ -91,7 +91,7 @@ class SplitLoop:
         if self.before_crash:  # The run may have reached its goal just before the crash.
             self._record.metrics = numbers_of(self._resumed.meta, "metrics")
         state = ShardedState.open(self._resumed.folder)
-        self._schedule.restore(state.trainer)
+        self._schedule.resume(state.trainer, self._record.num_steps)
         return state
 
     @property

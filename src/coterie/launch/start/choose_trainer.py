@@ -34,6 +34,7 @@ from coterie.launch.start.changed_scores import comparable_scores
 from coterie.launch.start.coordinator_supervisor import supervise_run
 from coterie.launch.start.early_imports import fork_server_for, stop_fork_server, stop_split_standby
 from coterie.launch.start.script_mode import pin_script_mode
+from coterie.launch.start.stretched_schedule import with_stretched_schedule
 from coterie.machine.compute.devices import announce_device, may_use_gpu, visible_gpus
 from coterie.machine.compute.memory_limit import limit_environment
 from coterie.machine.console.terminal import outliving_terminal
@@ -86,6 +87,8 @@ def launch(
     If one task trains in this process, `on_built` gets its learner before any checkpoint is loaded.
     """
     job, resume_point, has_shards = check_launch(job, resume)
+    if resume_point and not setups:
+        job = with_stretched_schedule(job, resume_point.checkpoint_folder)
     requests = CallerRequests() if callers_functions(job) else None
     setups = setups and with_space_versions(setups, job)
     with (

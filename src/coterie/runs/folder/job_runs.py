@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.job import Job, is_job_of_run, load_job
+from coterie.config.run_names import script_run_name
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError
 from coterie.migrations.jobs import without_changed_defaults
@@ -87,8 +88,28 @@ class JobRuns:
                 changes.append(script.path)
         return changes
 
-    def recorded(self, resumed: Path | None) -> Job:
-        """Return the job with the files by which its run will be found."""
+    def recorded(self, resumed: Path | None, is_named: bool = False) -> Job:
+        """Return the job with the files by which its run will be found.
+
+        A command need not repeat the --name of the run that it resumes. `is_named` says whether a
+        generated job has got its name from the user.
+        """
+        job = self._with_files(resumed)
+        if resumed is None or is_named or not self._takes_name_of(resumed):
+            return job
+        return job.model_copy(update={"name": name_of_run(resumed) or job.name})
+
+    def _takes_name_of(self, resumed: Path) -> bool:
+        if self.is_generated:
+            return True
+        if self.file.suffix == ".py":
+            return self.job.name == script_run_name(self.file.stem)
+        before = _job_at(resumed)
+        own = _read_job(self.file)
+        is_same_file = before is not None and self._name in before.job_files
+        return is_same_file and own is not None and own.name == self.job.name
+
+    def _with_files(self, resumed: Path | None) -> Job:
         before = _read_job(resumed / "job.yaml") if resumed else None
         files = before.job_files if before else []
         if before and not files:  # A run that did not start from a job file names none.
@@ -138,7 +159,7 @@ class JobRuns:
 
     def _equivalent_run(self) -> Path | None:
         """Return the newest run that trains the same, for a copied job that has none of its own."""
-        # A resume keeps the checkpoint's learning rate, so `finetune` need not repeat --lr.
+        # `finetune` may change the learning rate, and need not repeat --lr.
         keys = [*{*FINETUNE_KEYS} - {"optimizer"}] if self.is_generated else COPIED_KEYS
         for folder, stored in reversed(self._stored.items()):
             if stored and stored.name == self.job.name and not _distance(stored, self.job, keys):
@@ -174,6 +195,17 @@ class JobRuns:
         return found
 
 
+def name_of_run(resumed: Path) -> str:
+    """Return the name of the job that has written a run or a checkpoint, or "" if it is unknown."""
+    job = _job_at(resumed)
+    return job.name if job else ""
+
+
+def _job_at(resumed: Path) -> Job | None:
+    parent = resumed.absolute().parent
+    return _read_job((parent.parent if parent.name == "checkpoints" else resumed) / "job.yaml")
+
+
 def _owner(folder: Path) -> Job | None:
     """Return a run's job, or None if the user has renamed its folder to give it to another job."""
     job = _read_job(folder / "job.yaml")
@@ -192,11 +224,17 @@ def _distance(first: Job, second: Job, keys: Sequence[str]) -> int:
 
 
 def _differences(first: Job, second: Job, keys: Sequence[str]) -> list[str]:
+    return [f"{key}." for key in changed_values(first, second, keys)]
+
+
+def changed_values(first: Job, second: Job, keys: Sequence[str]) -> dict[str, list[Any]]:
+    """Return both values of each key below these dotted keys in which two jobs differ."""
     dumps = (job.model_dump(by_alias=True) for job in (first, second))
     ours, theirs = (_flatten(without_changed_defaults(values)) for values in dumps)
     starts = tuple(f"{key}." for key in keys)
     compared = (k for k in ours | theirs if k.startswith(starts) and not PINNED_KEYS.search(k))
-    return [key for key in compared if ours.get(key) != theirs.get(key)]
+    values = {key.removesuffix("."): [ours.get(key), theirs.get(key)] for key in compared}
+    return {key: pair for key, pair in values.items() if pair[0] != pair[1]}
 
 
 def _flatten(value: Any, prefix: str = "") -> dict[str, Any]:

@@ -15,10 +15,13 @@ from coterie.config.job import Job, dump_job, load_job, read_job_values
 from coterie.config.run_names import BASE_FILES_FOLDER
 from coterie.errors import CheckpointError, CoterieError, JobError
 from coterie.machine.files.atomic_file import atomic_write
+from coterie.migrations.events import lacks_first_settings
+from coterie.runs.changed_settings import changed_settings
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.folder.backup_folder import release_backup
 from coterie.runs.folder.find_run import EVENTS_FILE, OWN_FILES, reserve_folder
+from coterie.runs.folder.parent import Parent
 from coterie.runs.folder.run_lock import check_unused, exclusive_use
 from coterie.runs.folder.written_files import remove_records
 from coterie.runs.log.event_log import FREQUENT_KINDS, WARNING_PREFIX, StoredEvents
@@ -42,16 +45,41 @@ def find_resume_point(job: Job, resume: Path | None) -> ResumePoint | None:
     """Return the checkpoint to resume from. Raise CheckpointError if it is unusable."""
     if resume is None:
         return None
-    check_unused(_folder_of_run(resume) or resume)
+    if run_folder := resumed_run(job, resume) if _folder_of_run(resume) else resume:
+        check_unused(run_folder)
     if resumes_without_checkpoint(resume):
         return None
     saved, skipped_warning = checkpoint.load_resumable(resume, reads_files=False)
     check_run_meta(saved, is_separate=job.has_separate_tasks)
     if skipped_warning:
         print(f"{WARNING_PREFIX}{skipped_warning}", file=sys.stderr)
-    if run_folder := _folder_of_run(resume):
-        _warn_of_ignored_changes(job, run_folder / "job.yaml")
+    _check_optimizer_changes(job, saved)
     return ResumePoint(saved.folder, skipped_warning)
+
+
+def resumed_run(job: Job, resume: Path) -> Path | None:
+    """Return the run that resuming from a path continues, or None if that starts a new run.
+
+    Another name or an earlier checkpoint means a new run, which leaves the first one as it is.
+    """
+    folder = _folder_of_run(resume)
+    if folder is None:
+        return None
+    name = job.name
+    with suppress(JobError):
+        name = read_job_values(folder / "job.yaml").get("name", name)
+    is_renamed = job.name not in (name, folder.resolve().name)
+    # A new run would lack the script's own checkpoints, or spend a privacy budget a second time.
+    if job.privacy is not None or resumes_without_checkpoint(folder):
+        if is_renamed:
+            raise JobError(f"{folder} resumes only under its own name. Add --set name={name}.")
+        return folder
+    if is_renamed:
+        return None
+    if resume.absolute().parent.name != "checkpoints":
+        return folder
+    newest = checkpoint.newest_checkpoint(folder)
+    return folder if newest is None or newest.name == resume.name else None
 
 
 def resumes_without_checkpoint(folder: Path) -> bool:
@@ -70,20 +98,19 @@ def first_step_s(folder: Path) -> float | None:
     return next((event["time_s"] for event in events if event["kind"] == "progress"), None)
 
 
-def _warn_of_ignored_changes(job: Job, previous_job_file: Path) -> None:
-    """Warn about new hyperparameters, because PyTorch's `load_state_dict` overwrites them."""
-    try:
-        previous = read_job_values(previous_job_file)
-    except JobError:
-        return
-    for key, current in (("optimizer", job.optimizer), ("scheduler", job.scheduler)):
-        before = previous.get(key)
-        if current and isinstance(before, dict) and before.get("with", {}) != current.kwargs:
-            print(
-                f"{WARNING_PREFIX}`{key}` has changed, but a resumed run keeps the learning rate "
-                "and other hyperparameters of its checkpoint. Start a new run to change them.",
-                file=sys.stderr,
-            )
+def _check_optimizer_changes(job: Job, saved: LoadedCheckpoint) -> None:
+    """Refuse new hyperparameters that agents could not tell from those of a checkpoint."""
+    changed = [
+        key
+        for key in changed_settings(saved.meta, job)
+        if key.startswith(("optimizer.with", "scheduler")) and not key.endswith("total_iters")
+    ]
+    log = saved.folder.absolute().parents[1] / EVENTS_FILE
+    if changed and log.is_file() and lacks_first_settings(StoredEvents(log), saved.step):
+        raise JobError(
+            f"`{changed[0]}` cannot change, because an earlier release wrote this checkpoint. "
+            "Restore the setting, or start a new run from its weights with --from."
+        )
 
 
 def _check_same_preprocessing(job: Job, previous_job_file: Path) -> None:
@@ -119,9 +146,13 @@ def open_run_folder(
     If the job is refused, a new folder is removed unless it contains weights, and a resumed folder
     gets its previous job file back.
     """
-    resumed_folder = None if resume is None else _folder_of_run(resume)
-    if resumed_folder is not None:
-        _check_same_preprocessing(job, resumed_folder / "job.yaml")
+    resumed_folder = parent = None
+    if resume is not None:
+        if origin := _folder_of_run(resume):
+            _check_same_preprocessing(job, origin / "job.yaml")
+        if (resumed_folder := resumed_run(job, resume)) is None:
+            saved, _ = checkpoint.load_resumable(resume, reads_files=False)
+            parent = Parent.of_checkpoint(saved.folder)
     with ExitStack() as stack:
         try:
             run_folder = resumed_folder or reserved or reserve_folder(runs, job.name)
@@ -130,6 +161,8 @@ def open_run_folder(
             job_file = run_folder / "job.yaml"
             previous_job = job_file.read_text("utf-8") if job_file.exists() else None
             write_job_file(run_folder, dump_job(job))
+            if parent is not None:
+                parent.write(run_folder)
         except OSError as error:
             raise CoterieError(
                 f"Cannot write the run to {runs / job.name}: {error}. Make the folder writable, "

@@ -282,6 +282,15 @@ def _format_alternative(option: Event, speed: str, num_chosen_agents: int) -> st
     return f"{subject} would be {speed}: it spends {communication_time(exchange_s, round_s)}."
 
 
+def _format_changed(event: Event) -> str:
+    pairs = {k: v for k, v in mapping_of(event, "settings").items() if isinstance(v, list | tuple)}
+    texts = []
+    for key, pair in pairs.items():
+        values = (f"{each:g}" if isinstance(each, float) else repr(each) for each in pair)
+        texts.append(f"{key} from {' to '.join(values).replace('None', 'nothing')}")
+    return printable(join_some(texts, ", "))
+
+
 def describe_best(best: Event) -> str:
     """Describe the best weights by their score and step, since they may end a partial epoch.
 
@@ -424,6 +433,7 @@ _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     "fault": lambda e: f"{text_of(e, 'action')} {text_of(e, 'member')}".strip(),
     "pause": lambda e: f"{text_of(e, 'member')} {format_duration(number_of(e, 'seconds'))}".strip(),
     "checkpoint": _format_checkpoint,
+    "changed": _format_changed,
     "best": lambda event: ": ".join(filter(None, (task_of_best(event), describe_best(event)))),
     "sample": _format_sample,
     "scores": _format_first_scores,

@@ -77,6 +77,8 @@ class Run(Record, kind="run"):
     """The point from which the run resumes, such as "step 40"."""
     resumed_round: int = OPTIONAL
     """The last round before the resume. Later rounds in the log were abandoned."""
+    parent: Mapping[str, Any] = OPTIONAL
+    """The `folder`, `step` and `sha256` of the weights from which the run has started."""
     settings: Mapping[str, Any] = OPTIONAL
     """The settings of a tracked script that runs alone."""
     model: str = OPTIONAL
@@ -430,6 +432,15 @@ class Backup(Record, kind="backup"):
     """A description for the screen."""
     step: int = OPTIONAL
     """The step of the copied checkpoint."""
+
+
+class Changed(Record, kind="changed"):
+    """A run resumes with other settings."""
+
+    step: int
+    """The step after which they apply."""
+    settings: Mapping[str, Sequence[Any]]
+    """The old and the new value of each changed key of the job."""
 
 
 class Best(Record, kind="best"):

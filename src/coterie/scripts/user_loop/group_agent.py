@@ -723,6 +723,7 @@ class GroupAgent(ScriptAgent):
         learner.barriers = self.barriers
         if self.things.schedulers:
             learner.scheduler = cast(LRScheduler, self._schedules)
+            learner.note_settings()
         self._worker = worker = Worker(
             self.name,
             learner,

@@ -11,6 +11,7 @@ from coterie.config.job import Job
 from coterie.errors import CheckpointError, UserCodeError, quoted
 from coterie.stages.training.task import optimizer_factory
 from coterie.tasks.building.references import instantiate
+from coterie.training.optimizer_settings import SETTINGS_KEY, describe_settings, keeping_changes
 from coterie.training.optimizer_state import check_optimizer_kind, step_after_epoch
 from coterie.training.shard_optimizer import hyperparameters, set_hyperparameters, whole_optimizer
 from coterie.types import Layout
@@ -26,6 +27,7 @@ class HyperparameterSchedule:
             job.scheduler, job.root, self.optimizer
         )
         self._data_epoch = 0
+        self._first_settings = describe_settings(self.optimizer, self._scheduler, self._every or "")
         self.optimizer.step()  # It has no effect, but a scheduler warns if it was never called.
 
     def end_step(self) -> None:
@@ -51,7 +53,16 @@ class HyperparameterSchedule:
             "other_param_groups": others,
             "scheduler": copy.deepcopy(self._scheduler.state_dict()) if self._scheduler else None,
             "data_epoch": self._data_epoch,
+            SETTINGS_KEY: self._first_settings,
         }
+
+    def resume(self, state: Mapping[str, Any], num_steps: int) -> None:
+        """Load the state of a checkpoint, and keep the hyperparameters that have changed since."""
+        position = num_steps if self._every == "step" else state["data_epoch"]
+        state = dict(state)
+        settings = self._first_settings, state
+        with keeping_changes(self.optimizer, self._scheduler, *settings, lambda: position):
+            self.restore(state)
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load a state, or raise CheckpointError if it belongs to another optimizer."""

@@ -58,6 +58,10 @@ class ModuleSchedules:
         self.configs = tuple(configs)
         self._step = step  # takes a scheduler and its monitored value or None
 
+    def inner_schedules(self) -> list[tuple[Any, Callable[[], object]]]:
+        """Return each of the module's schedulers, with the function that advances it."""
+        return [(each.scheduler, each.scheduler.step) for each in self.configs]
+
     @property
     def monitors(self) -> tuple[str, ...]:
         """The names of the logged values that the schedulers monitor."""

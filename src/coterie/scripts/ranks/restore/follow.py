@@ -66,6 +66,7 @@ from coterie.scripts.ranks.strategy.attach import StrategyHooks
 from coterie.scripts.user_loop.output.program_changes import protect_from_programs
 from coterie.scripts.write_watcher import current_watcher
 from coterie.sync.real_ranks import is_plain
+from coterie.training.optimizer_settings import check_scheduled_rates, scheduled_rates
 from coterie.training.serialization import check_weights
 from coterie.transport.control.rank_messages import SUSPENDED
 
@@ -287,6 +288,7 @@ class _Follower:
         try:
             digest = self.training.weights_digest()
             beginning = Beginning(source.name, loop_indices(False), digest, time.time())
+            beginning.scheduled_rates = scheduled_rates(self.training.optimizers())
             self._start_saving(ScriptState(self.training), beginning, training_s=0.0)
         except Exception as error:
             self._give_up(f"it cannot be read ({error})")
@@ -464,6 +466,8 @@ class _Follower:
         if is_own and (num_passes := passes_to_leave_out(starts, restore_from)) is None:
             self._step_aside(catch_up)
             return
+        with _refusing():
+            check_scheduled_rates(self.training.optimizers(), catch_up.beginning.scheduled_rates)
         assert self._restart is not None
         assert self._quiet is not None
         files = self._restart.files

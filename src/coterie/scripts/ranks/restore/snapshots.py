@@ -40,6 +40,7 @@ class Beginning:
     indices: list[int]
     weights_digest: str
     unix_time_s: float
+    scheduled_rates: list[float] = field(default_factory=list)  # the first learning rates
 
 
 @dataclass

@@ -208,6 +208,10 @@ class SharedSchedules:
         for part in self.parts:
             part.begin(data_epoch)
 
+    def inner_schedules(self) -> list[tuple[LRScheduler, Callable[[], object]]]:
+        """Return each of the script's schedulers, with the function that advances it."""
+        return [(part.inner, part._step_inner) for part in self.parts]
+
     def state_dict(self) -> dict[str, Any]:
         """Return the first scheduler's state, with the other states under "others"."""
         first, *others = [part.state_dict() for part in self.parts]
