@@ -38,6 +38,7 @@ USERS = {
         "scripts.adapters.lightning_strategy",
         "scripts.ranks.restore.loops",
         "scripts.user_loop.state.carried_variables",
+        "scripts.user_loop.state.muted_code",
         "scripts.user_loop.state.script_variables",
         "training.optimizer_state",
         "training.state_guard",

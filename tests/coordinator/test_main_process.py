@@ -46,13 +46,13 @@ def test_no_plan_leaves_out_the_main_process(start, own_agents, is_slow_from_sta
     assert summary_notes(h.run) == []
 
 
-def test_a_takeover_says_what_may_be_lost(start):
+def test_a_takeover_is_reported(start):
     h = train(start("a"))
     h.kill("a")
     h.run_to_end()
     assert "from a to b" in h.events_of("main_process", member="b")[0]["text"]
     (state,) = summary_notes(h.run)
-    assert "moving average" in state
+    assert "moved from a to b" in state
 
 
 def test_the_role_returns_to_the_users_machine(start):
@@ -77,23 +77,23 @@ def test_a_successor_adds_only_the_lines_that_were_missing(start):
     assert shown(h)[2:] == ["loss 0.41", "accuracy 0.9", "same", "same"]
 
 
-def test_a_main_process_that_is_lost_after_training_is_reported(start):
+def test_a_main_process_that_is_lost_after_training_fails_the_run(start):
     h = start()
     h.connect().run_until_sent(messages.Stop)
     say(h, "b", "test accuracy 0.9", 100)
     h.kill("a")
     h.run_to_end()
     assert shown(h) == ["test accuracy 0.9"]
-    assert "may be missing" in summary_notes(h.run)[-1]
+    assert "lost after the last step" in h.run.failure
 
 
-def test_a_takeover_after_the_last_step_says_that_files_may_be_missing(start):
+def test_a_takeover_after_the_last_step_restarts_the_scripts(start):
     h = start()
     h.num_script_epochs = 1
     train(h).evaluating.add("a")
     h.run_until(lambda: h.run.progress.script_end_reason)
     h.kill("a")
-    assert "may be missing" in summary_notes(h.run_to_end().run)[-1]
+    assert h.run_to_end().run.is_model_lost
 
 
 def test_the_first_script_that_fails_completes_the_output(start):
@@ -108,18 +108,22 @@ def test_the_first_script_that_fails_completes_the_output(start):
 
 
 @pytest.mark.parametrize(
-    ("own_agents", "is_exact", "matters", "outcome"),
-    [
-        ("ab", False, True, "restart"),
-        ("a", True, True, "restart"),
-        ("ab", True, False, "note"),
-    ],
+    ("own_agents", "sender", "restarts"), [("ab", "b", True), ("a", "b", False)]
 )
-def test_a_miscounted_index_is_corrected_or_reported(start, own_agents, is_exact, matters, outcome):
-    h = train(start(own_agents, exact=is_exact))
-    h.send("a", messages.IndexMiscounted(variable="step", affects_training=matters))
-    assert h.run.is_model_lost == (outcome == "restart")
-    assert "`step`" in (summary_notes(h.run)[0] if outcome == "note" else h.run.failure)
+def test_scripts_restart_if_a_step_counts_twice(start, own_agents, sender, restarts):
+    h = train(start(own_agents))
+    h.send(sender, messages.RestartNeeded(reason="A step would count twice in `step`."))
+    assert (h.run.is_model_lost, "`step`" in h.run.failure) == (restarts, restarts)
+
+
+@pytest.mark.parametrize("on_b", [("total",), ("min_loss", "total")])
+def test_scripts_restart_if_only_the_lost_main_process_had_a_value(start, on_b):
+    h = train(start())
+    h.send("a", messages.ChangedVariables(names=("min_loss", "total")))
+    h.send("b", messages.ChangedVariables(names=on_b))
+    h.kill("a")
+    h.run_until(lambda: h.run.is_model_lost or h.run.progress.main_agent == "b")
+    assert ("has not updated `min_loss`." in h.run.failure) == (len(on_b) == 1)
 
 
 def part(step, start, stop, loss, version=1):

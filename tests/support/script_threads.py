@@ -12,6 +12,7 @@ from coterie.launch.start.choose_trainer import script_job
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
+from coterie.transport.control.sample_key import SampleKey
 
 PATIENCE_S = 120
 TURN = threading.Lock()  # agents take turns, because they share the global random generators
@@ -49,6 +50,8 @@ def steps(version, first, stop, shares, per_epoch=4):
 class ThreadAgent(threading.Thread):
     """An agent that fails when it has no orders left, which aborts the others' collectives."""
 
+    key = SampleKey.generate()
+
     def __init__(self, name, orders, links, train, files, settings):
         super().__init__(name=name, daemon=True)
         self.orders, self.links, self.train = deque(orders), links, train
@@ -56,7 +59,9 @@ class ThreadAgent(threading.Thread):
         hello = messages.Hello(name=name, pid=1, cores=1, memory_bytes=1, device="cpu", endpoint="")
         settings = {"loss_reduction": "mean", **settings}  # fixed orders cut every batch
         job = script_job(Path(__file__), [], {"agents": 2, "exact": True, **settings})
-        self.me = GroupAgent(ScriptContext(hello, job, files, self.execute, self.send, str))
+        self.me = GroupAgent(
+            ScriptContext(hello, job, files, self.execute, self.send, str, sample_key=self.key)
+        )
 
     def send(self, message):
         self.sent.append(message)
@@ -64,7 +69,11 @@ class ThreadAgent(threading.Thread):
     def run(self):
         TURN.acquire()
         try:
-            self.result = self.train(self.me)
+            # The script's frames end here, as they do in a real agent.
+            self.result = eval(
+                "train(me)", {"__name__": "runpy", "train": self.train, "me": self.me}
+            )
+            self.me.state.close()
             self.me.end()
         except SystemExit:
             pass
@@ -126,6 +135,10 @@ class ThreadAgent(threading.Thread):
     @property
     def warnings(self):
         return [each.text for each in self.sent if isinstance(each, messages.DataWarning)]
+
+    @property
+    def restarts(self):
+        return [each.reason for each in self.sent if isinstance(each, messages.RestartNeeded)]
 
     @property
     def checkpoint(self):

@@ -7,11 +7,11 @@ import math
 from coterie.coordinator.state.progress import MainRole
 from coterie.coordinator.state.run_state import Run
 from coterie.runs.log import events
+from coterie.runs.log.event_text import printable
 
-LOST_STATE_NOTE = (
-    "State that only the earlier main process kept, such as a moving average, may be lost. To keep "
-    "such state, update it in every process, and declare it with "
-    "accelerator.register_for_checkpointing, in a callback's state, or with me.register_state."
+LOST_AT_END_ERROR = (
+    "The script's main process was lost after the last step, before it had written its files. Run "
+    "again with --resume to write them."
 )
 
 
@@ -37,6 +37,17 @@ def resting_agents(run: Run) -> set[str]:
     role = run.progress.main_role
     is_away = role.home and role.agent in run.membership.members
     return {role.home, *(run.own_agents or ())} if is_away else set()
+
+
+def lost_main_state(run: Run) -> str:
+    """Say which variables only the main process has updated, if a new group lacks that process."""
+    changed = run.progress.changed_variables
+    members = run.membership.group.members
+    if run.progress.main_agent in members:
+        return ""
+    names = changed.pop(run.progress.main_agent, set()) - changed.get(members[0], set())
+    listed = printable(", ".join(f"`{name}`" for name in sorted(names)))
+    return listed and f"The main process was lost, and {members[0]} has not updated {listed}."
 
 
 def follow_group(run: Run) -> None:
@@ -89,22 +100,22 @@ def summary_notes(run: Run) -> list[str]:
     if run.job.script is None or not run.has_begun or not name:
         return []
     if earlier:
-        path = " to ".join([*earlier[-3:], name])
-        notes.append(f"The script's main process moved from {path}. {LOST_STATE_NOTE}")
-    elif run.is_auto_resumed:
-        notes.append(f"The script was restarted from a checkpoint. {LOST_STATE_NOTE}")
+        notes.append(f"The script's main process moved from {' to '.join([*earlier[-3:], name])}.")
     role = run.progress.main_role
     if role.home or (name == role.agent and run.own_agents and run.is_remote(name)):
         notes.append(
             f"The script ended on {name}. Look there for files that it wrote outside the project "
             "folder, because those are not sent."
         )
-    if _is_lost(run) or run.progress.main_moved_round >= run.progress.ledger.committed:
-        notes.append(
-            "The main process was lost or replaced after the last step, so the files that it "
-            "writes after training may be missing. Run again with --resume to write them."
-        )
     return notes
+
+
+def lacks_final_files(run: Run) -> bool:
+    """Return whether no main process has surely run the script's code after its last step."""
+    progress = run.progress
+    if not (run.has_begun and progress.main_agent) or run.is_interrupted or run.failure:
+        return False
+    return _is_lost(run) or progress.main_moved_round >= progress.ledger.committed
 
 
 def _is_lost(run: Run) -> bool:

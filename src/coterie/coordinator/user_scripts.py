@@ -17,7 +17,7 @@ from coterie.coordinator.decisions.script_steps import may_leave_timed
 from coterie.coordinator.main_process import release_output, resting_agents
 from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.rounds.local_steps import OBSTACLE_KEY, rule_out_local_steps
-from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint
+from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint, restart_scripts
 from coterie.coordinator.rounds.script_shares import note_barriers, note_division
 from coterie.coordinator.state.run_state import Run
 from coterie.errors import TrainingError
@@ -39,8 +39,9 @@ ScriptMessage = (
     | messages.ScriptOutput
     | messages.EpochOrder
     | messages.StepLoss
-    | messages.IndexMiscounted
     | messages.MainWorkMissed
+    | messages.RestartNeeded
+    | messages.ChangedVariables
     | messages.MovePrepared
     | messages.BatchDivision
     | messages.WeightsUsed
@@ -69,10 +70,12 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             note_barriers(run, name, message)
         case messages.EpochOrder():
             _compare_order(run, name, message)
-        case messages.IndexMiscounted():
-            _handle_miscount(run, name, message)
         case messages.MainWorkMissed():
             _repeat_main_work(run, name, message)
+        case messages.RestartNeeded() if run.speaks_for_all(name):
+            restart_scripts(run, printable(message.reason))
+        case messages.ChangedVariables():
+            run.progress.changed_variables[name] = set(message.names)
         case messages.MovePrepared():
             run.progress.main_role.replies[name] = message
         case messages.StepLoss():
@@ -133,23 +136,6 @@ def _compare_order(run: Run, name: str, order: messages.EpochOrder) -> None:
             f"{order.data_epoch + 1}. Give it the same seed on all agents, and do not let it "
             "depend on values that only one agent has."
         )
-
-
-def _handle_miscount(run: Run, name: str, message: messages.IndexMiscounted) -> None:
-    """Restart the scripts if their index affects training, since only a new loop can correct it."""
-    problem = (
-        f"An interrupted step was repeated, and the script's loop index `{message.variable}` "
-        "counted it twice."
-    )
-    remedy = "To avoid this, count steps with `step += 1` instead of a `for` statement."
-    if run.is_done or run.stop_reason or not run.speaks_for_all(name):
-        return
-    if message.affects_training:
-        fall_back_to_checkpoint(run, f"{problem} All scripts restart to correct it. {remedy}")
-    text = f"{problem} A schedule or a limit that uses this index is one step ahead. {remedy}"
-    if text not in run.progress.script_notes:
-        run.progress.script_notes.append(text)
-        run.outbox.log(events.RunWarning(text=text))
 
 
 def _repeat_main_work(run: Run, name: str, message: messages.MainWorkMissed) -> None:

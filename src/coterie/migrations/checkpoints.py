@@ -51,7 +51,7 @@ def migrate_lightning_schedules(state: State) -> State:
 
 def migrate_lightning_progress(state: State, working_folder: str) -> dict[str, Any]:
     """Complete the state of a Lightning trainer. Without a folder, it has not moved."""
-    return {"folder": working_folder, "others": {}, **state}
+    return {"folder": working_folder, **state}
 
 
 def migrate_script_schedules(state: State) -> dict[str, Any]:
@@ -62,8 +62,18 @@ def migrate_script_schedules(state: State) -> dict[str, Any]:
 
 def migrate_script_loop(state: State) -> dict[str, Any]:
     """Complete the state of a script's loop. An empty entry restores nothing."""
-    empty: State = {"epoch_values": {}, "loop_starts": {}, "step": {}, "edits": {}, "numbers": {}}
-    return {**empty, "counters": [], "results": [], **state}
+    new = {"epoch_values": {}, "loop_starts": {}, "step": {}, "assigned": [], **state}
+    if "running" in new or not new["step"]:
+        return new
+    # Earlier releases saved only counters and results. A loop's index was among the counters.
+    counters = [(key, each) for key, each in new.get("counters", ()) if each["stride"]]
+    indices = [(key, each["value"]) for key, each in counters if each["is_loop_index"]]
+    assigned = [(key, each["value"]) for key, each in counters if not each["is_loop_index"]]
+    assigned += [(key, saved) for key, _, saved in new.get("results", ())]
+    number = 1 + max((value for _, value in indices), default=0)
+    step = new["step"] | {"indices": indices, "site": 0, "number": number}
+    running = [key for key, each in counters if each["scope"] != "epoch"]
+    return new | {"step": step, "assigned": assigned, "running": running}
 
 
 def migrate_saved_file(state: State) -> State:

@@ -70,3 +70,15 @@ class Snapshot:
         except SafetensorError as error:
             raise CheckpointError(f"Cannot read the weights in {MODEL_FILE}: {error}") from error
         return cls(weights=weights, **own_state)
+
+
+def main_script_state(files: Mapping[str, bytes]) -> dict[str, Any]:
+    """Return a checkpoint's private entry for the script's main process, or else nothing.
+
+    Some variables, such as the best score, may have changed in that process only.
+    """
+    for name in sorted(name for name in files if name.startswith("state/")):
+        script = unpack_state(files[name])["private"].get("script", {})
+        if script.get("is_main"):
+            return {"script": script}
+    return {}

@@ -1,10 +1,9 @@
 """A script's main process moves only if its files and its state can follow."""
 
-import inspect
 import shutil
 from dataclasses import replace
+from queue import SimpleQueue
 
-import numpy as np
 import pytest
 import torch
 
@@ -12,13 +11,11 @@ from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.user_loop.move_obstacles import (
     LoopStatus,
     hand_over,
-    state_obstacle,
-    summarize,
 )
-from coterie.scripts.user_loop.state.script_variables import ScriptVariables
 from coterie.scripts.write_watcher import WriteWatcher
 from coterie.transport.control.messages import MovePrepared, PrepareMove
-from tests.support.script_threads import STOP, ThreadAgent, group, offer, steps
+from tests.support.plain_loops import prepared
+from tests.support.script_threads import STOP, ThreadAgent, group, offer, run_agents, steps
 
 
 def watch(folder):
@@ -133,26 +130,26 @@ def test_a_set_up_for_the_first_agent_is_an_obstacle(stores_role):
     assert ("me.is_first" in reply.obstacle) == stores_role
 
 
-def test_only_values_that_later_steps_need_are_obstacles():
-    history, scores, lowest, found = [], np.zeros(2), 9.0, set()
-    frame = inspect.currentframe()
-    first = summarize(ScriptVariables(frame))
-    restored = {key for key in first if key[-1] == "found"}
-    for epoch in range(2):
-        total = 0
-        for loss in (2, 1):
-            found.add(state_obstacle(ScriptVariables(frame), first, restored, True))
-            doubled = 2 * loss
-            total += doubled
-        history.append(total)
-        scores[epoch] = lowest = min(lowest, total)
-    names = ([n for n in each.split("`")[1::2] if n not in ("first", "restored")] for each in found)
-    assert set(map(tuple, names)) == {
-        (),
-        ("total",),
-        ("history", "lowest", "scores"),
-        ("history", "lowest", "scores", "total"),
-    }
+@pytest.mark.parametrize("is_everywhere", [True, False])
+def test_a_successor_needs_the_variables_of_the_main_process(is_everywhere):
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        history, lowest = [], 9.0
+        for _ in me.epochs(4):
+            found.put(me.state.changed_values())
+            for x, _ in loader:
+                model(x).mean().backward()
+                optimizer.step()
+            history.append(model.bias.item())
+            if me.is_first or is_everywhere:
+                lowest = min(lowest, history[-1])
+
+    found = SimpleQueue()
+    orders = [group(1, "ab"), *steps(1, 0, 8, {"a": 5, "b": 3}), STOP]
+    run_agents(train, {"a": orders, "b": orders})
+    *_, one, other = (found.get() for _ in range(4))
+    assert one["history"] == other["history"]
+    assert (one.get("lowest") == other.get("lowest")) == is_everywhere
 
 
 def test_a_file_that_was_just_copied_with_its_time_is_not_open(tmp_path):

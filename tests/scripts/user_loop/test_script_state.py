@@ -5,6 +5,7 @@ import math
 from collections import deque
 from dataclasses import dataclass
 from functools import partial
+from queue import Queue
 
 import numpy as np
 import pytest
@@ -17,7 +18,7 @@ from coterie.errors import JobError, TrainingError
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.output.script_files import guard_files
 from coterie.scripts.user_loop.state.registered_state import RegisteredState
-from coterie.transport.control.messages import IndexMiscounted, SendState
+from coterie.transport.control.messages import SendState
 from tests.support.plain_loops import prepared
 from tests.support.script_threads import STOP, failure, group, late_start, offer, run_agents, steps
 
@@ -117,7 +118,7 @@ SCRIPTS = [*REWINDABLE, enumerated, counted_by_range]
 def assert_as_alone(train, agents):
     for agent in agents:
         assert_close(agent.result, train(SingleAgent()), rtol=0, atol=1e-6)
-        assert not agent.warnings
+        assert not agent.warnings + agent.restarts
 
 
 @pytest.mark.slow
@@ -134,14 +135,14 @@ def test_an_interrupted_step_counts_once(train, at):
     assert_as_alone(train, failure(train, at))
 
 
-def test_a_teacher_that_a_repeated_step_updates_twice_is_named():
+def test_scripts_restart_if_a_repeated_step_updates_a_teacher_twice():
     for agent in failure(partial(with_teacher, updates_first=True), 9):
-        assert ["saw `teacher` one update ahead" in text for text in agent.warnings] == [True]
+        assert ["twice in `teacher`" in text for text in agent.restarts] == [True]
 
 
 @pytest.mark.parametrize("kind", [float, torch.tensor, int])
 @pytest.mark.parametrize("updates_first", [True, False])
-def test_a_single_number_that_the_loss_of_a_repeated_step_sees_ahead_is_named(kind, updates_first):
+def test_the_loss_of_a_repeated_step_sees_the_numbers_of_its_first_attempt(kind, updates_first):
     def train(me):
         model, optimizer, loader = prepared(me)
         running, logged = {"baseline": kind(1.0)}, {"total": 0.0, "step": 0}
@@ -159,12 +160,7 @@ def test_a_single_number_that_the_loss_of_a_repeated_step_sees_ahead_is_named(ki
                     running["baseline"] = running["baseline"] + kind(2.0)
         return model.state_dict()
 
-    agents = failure(train, 9)
-    if not updates_first:
-        assert_as_alone(train, agents)
-    for agent in agents if updates_first else ():
-        assert not agent.result["bias"].allclose(train(SingleAgent())["bias"])
-        assert ["saw `running` one update ahead" in text for text in agent.warnings] == [True]
+    assert_as_alone(train, failure(train, 9))
 
 
 def resume(train, at):
@@ -211,19 +207,20 @@ def test_a_late_agent_continues_in_the_loop_that_the_group_has_reached(stages, a
 @pytest.mark.parametrize("stages", TWO_STAGES)
 @pytest.mark.parametrize("at", [9, 12, 13])
 def test_a_run_that_resumes_in_its_second_stage_keeps_the_files_of_the_first(stages, at, tmp_path):
-    contents = {}  # The script would be warned of a list that it has not registered.
+    contents = Queue()
+    note = contents.put  # The script's own containers would be restored.
 
     def train(me):
         def save(model):
             with guard_files(me._files):
                 torch.save(model.state_dict(), tmp_path / "torch")
             me.save(tmp_path / "coterie")
-            contents[len(contents)] = [path.read_bytes() for path in sorted(tmp_path.iterdir())]
+            note([path.read_bytes() for path in sorted(tmp_path.iterdir())])
 
         return TWO_STAGES[stages](me, save=save)
 
     assert_as_alone(TWO_STAGES[stages], resume(train, at))
-    before, after = contents.values()
+    before, after = contents.queue
     assert before == after
 
 
@@ -238,11 +235,11 @@ def test_a_resume_with_fewer_epochs_than_were_finished_is_reported():
     orders = [group(1, "a"), *steps(1, 0, 8, {"a": 8}), offer(1, 2), save]
     (first,) = run_agents(partial(train, num_epochs=2), {"a": orders})
     rest = {"a": [group(1, "a"), offer(1, 2), STOP]}
-    (resumed,) = run_agents(partial(train, num_epochs=1), rest, first.checkpoint)
-    assert any("do not lower the number of epochs" in text for text in resumed.warnings)
+    with pytest.raises(TrainingError, match="do not lower the number of epochs"):
+        run_agents(partial(train, num_epochs=1), rest, first.checkpoint)
 
 
-def test_a_schedule_that_starts_again_is_reported():
+def test_a_schedule_that_cannot_be_restored_stops_the_script():
     def train(me):
         model, optimizer, loader = prepared(me)
         rates = itertools.count(0.1, -0.005)
@@ -250,7 +247,8 @@ def test_a_schedule_that_starts_again_is_reported():
             for batch in loader:
                 take_step(model, optimizer, batch, next(rates))
 
-    assert "although the run had reached 0.055" in late_start(train, 10)[1].warnings[0]
+    with pytest.raises(JobError, match="cannot restore `rates`"):
+        resume(train, 10)
 
 
 @pytest.mark.parametrize("when", [(6,), (8,), (8, offer(1, 2))])
@@ -270,9 +268,9 @@ def test_a_loop_that_prefetches_keeps_its_count(when):
     assert late.result == first.result
 
 
-def test_a_loop_index_that_cannot_go_back_is_reported():
+def test_scripts_restart_if_a_loop_index_cannot_go_back():
     survivor, _ = failure(enumerated, 9)
-    assert IndexMiscounted(variable="index", affects_training=True) in survivor.sent
+    assert survivor.restarts == ["An interrupted step would count twice in `index`."]
 
 
 @pytest.mark.slow
@@ -294,12 +292,6 @@ def evaluated(me):
             take_step(model, optimizer, [each / (1 + index) for each in batch])
         history.append(me.agree(me.is_first and model.bias.item()))
     return history
-
-
-def test_an_index_that_only_the_loss_uses_is_reported_too():
-    assert (
-        IndexMiscounted(variable="index", affects_training=False) in failure(evaluated, 9)[0].sent
-    )
 
 
 def test_a_resumed_script_receives_the_agreed_values_of_finished_epochs():
@@ -356,12 +348,6 @@ def test_state_that_cannot_be_restored_is_refused(value, text):
         SingleAgent().register_state(step=value)
 
 
-@pytest.mark.parametrize(("train", "is_warned"), [(decayed_by_hand, True), (scheduled, False)])
-def test_epochs_that_follow_the_end_of_the_run_are_reported(train, is_warned):
-    (agent,) = run_agents(train, {"a": [group(1, "a"), *steps(1, 0, 6, {"a": 8}), STOP]})
-    assert ["without training" in text for text in agent.warnings] == [True] * is_warned
-
-
 @pytest.mark.parametrize(
     "odd",
     [
@@ -374,7 +360,7 @@ def test_epochs_that_follow_the_end_of_the_run_are_reported(train, is_warned):
     ],
     ids=["empty", "expanded", "unsigned", "nan", "scalar", "text"],
 )
-def test_unusual_arrays_that_do_not_change_are_not_named(odd):
+def test_unusual_arrays_that_do_not_change_are_no_obstacle(odd):
     def train(me):
         model, optimizer, loader = prepared(me)
         constant = odd
@@ -385,23 +371,8 @@ def test_unusual_arrays_that_do_not_change_are_not_named(odd):
     assert not any(each.warnings for each in late_start(train, 10))
 
 
-def test_the_totals_that_a_returning_loop_lacks_in_its_epoch_are_named():
-    def train(me):
-        model, optimizer, loader = prepared(me)
-        for _ in me.epochs(4):
-            total, losses = 0.0, []
-            for batch in loader:
-                take_step(model, optimizer, batch)
-                total += model.bias.item()
-                losses.append(model.bias.item())
-
-    first, late = late_start(train, 10)
-    assert not first.warnings
-    assert ["a resume: `losses`, `total`." in text for text in late.warnings] == [True]
-
-
 @pytest.mark.parametrize("start", [late_start, resume])
-def test_the_flags_strings_and_lists_that_a_loop_has_lost_are_named(start):
+def test_flags_strings_and_lists_are_restored(start):
     def train(me):
         model, optimizer, loader = prepared(me)
         is_warm, phase, scales, pool, recent = False, "first", [1.0, 1.0], [], deque(maxlen=3)
@@ -414,18 +385,18 @@ def test_the_flags_strings_and_lists_that_a_loop_has_lost_are_named(start):
             if epoch == 0:
                 is_warm, phase, scales[1] = True, "later", 0.5
                 pool.append("replayed")
+        return model.state_dict(), is_warm, len(phase), scales, len(pool), len(recent)
 
-    *others, last = start(train, 10)
-    assert not any(each.warnings for each in others)
-    names = "a resume: `is_warm`, `phase`, `pool`, `recent`, `scales`."
-    assert [names in text for text in last.warnings] == [True], last.warnings
+    assert_as_alone(train, start(train, 10))
 
 
-def test_resumed_and_late_rollouts_say_what_starts_again():
+def test_resumed_and_late_rollouts_keep_their_counters():
     def train(me):
         model = nn.Linear(1, 1)
-        for _ in me.rollouts(model, torch.optim.SGD(model.parameters()), 2, 8):
-            pass
+        numbers = []
+        for number, _ in me.rollouts(model, torch.optim.SGD(model.parameters()), 2, 8):
+            numbers.append(number)
+        return numbers
 
     def rollout(number):
         offered, block = steps(1, number, number + 1, {"a": 8}, per_epoch=1)
@@ -436,12 +407,11 @@ def test_resumed_and_late_rollouts_say_what_starts_again():
     (first,) = run_agents(train, {"a": [group(1, "a"), *rollout(0), save]})
     orders = [group(1, "a"), *rollout(1), offer(1, 2), STOP]
     (resumed,) = run_agents(train, {"a": orders}, first.checkpoint)
-    assert not first.warnings
-    assert ["environments and unregistered" in text for text in resumed.warnings] == [True]
+    print(resumed.sent[-2:])
+    assert (resumed.result, resumed.warnings) == ([0, 1], [])
     rest = [group(2, "ab"), offer(2, 1), STOP]
     first, late = run_agents(train, {"a": [group(1, "a"), *rollout(0), *rest], "b": rest})
-    assert not first.warnings
-    assert ["joined after the first rollout" in text for text in late.warnings] == [True]
+    assert (late.result, late.warnings) == (first.result, [])
 
 
 @pytest.mark.slow
@@ -465,7 +435,7 @@ def test_a_script_that_resumes_with_other_base_weights_is_warned(value):
 
 
 @pytest.mark.parametrize("start", [late_start, resume])
-def test_the_tensors_and_arrays_that_a_loop_has_lost_are_named(start):
+def test_tensors_and_arrays_are_restored(start):
     def train(me):
         model, optimizer, loader = prepared(me)
         center, counts, queue, memory = torch.zeros(3), np.zeros(4), torch.zeros(300, 300), None
@@ -480,8 +450,6 @@ def test_the_tensors_and_arrays_that_a_loop_has_lost_are_named(start):
                 queue.data[150:] += 0.5
                 kept += 0.01
                 memory = center if memory is None else memory + center
+        return model.state_dict(), center, counts, queue, memory, kept
 
-    *others, last = start(train, 10)
-    assert not any(each.warnings for each in others)
-    names = "a resume: `center`, `counts`, `memory`, `queue`."
-    assert [names in text for text in last.warnings] == [True], last.warnings
+    assert_as_alone(train, start(train, 10))

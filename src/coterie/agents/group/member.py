@@ -48,7 +48,7 @@ from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.round_vectors import RoundVectors
 from coterie.training.serialization import Concatenation, as_vector, state_parts
 from coterie.training.sketches import sketch_of
-from coterie.training.snapshot import MODEL_FILE, Snapshot, state_file
+from coterie.training.snapshot import MODEL_FILE, Snapshot, main_script_state, state_file
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import (
     DataWarning,
@@ -528,6 +528,8 @@ class GroupMember:
     def resume(self, files: Mapping[str, bytes]) -> None:
         """Resume from a checkpoint with this agent's own state, or else with another agent's."""
         snapshot = Snapshot.from_files(files, self.name)
+        if not snapshot.private.get("script", {}).get("is_main", True):
+            snapshot.private.update(main_script_state(files))
         weights = with_own_frozen(self.learner, snapshot.weights, files[MODEL_FILE])
         with self.learner.resuming(snapshot.private):
             if state_file(self.name) in files:

@@ -394,8 +394,8 @@ class Worker(GroupMember):
             if order.next_epoch is not None:
                 self.learner.end_epoch(order.next_epoch, order.epoch_loss, order.epoch_scores)
             snapshot = self.snapshot()
-            if self.script_state and order.is_interrupted:
-                snapshot.private["script"] = snapshot.private["script"] | {"is_interrupted": True}
+            if self.script_state and order.runs_on:
+                snapshot.private["script"] = snapshot.private["script"] | {"runs_on": True}
             files = {state_file(self.name): snapshot.state_parts()}
             if order.includes_model or order.offers_weights:
                 model = weights_to_send(self.learner, snapshot.weights, order.held_frozen)

@@ -16,7 +16,7 @@ from coterie.coordinator.decisions.outlier_members import readmit_on_probation
 from coterie.coordinator.decisions.preferences import MIN_CHANGE_GAIN
 from coterie.coordinator.decisions.replanning import decide_plan, would_gain
 from coterie.coordinator.decisions.simulators import must_end_rollouts
-from coterie.coordinator.main_process import follow_group, resting_agents
+from coterie.coordinator.main_process import follow_group, lost_main_state, resting_agents
 from coterie.coordinator.plaintext import warn_of_nccl
 from coterie.coordinator.rounds.evaluate_and_save import continue_from_copy
 from coterie.coordinator.rounds.frozen_weights import fetch_frozen_nearby
@@ -82,6 +82,8 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
     membership.has_equal_optimizers |= must_sync and not membership.is_aborted
     if not membership.is_aborted:
         fetch_frozen_nearby(run)
+        if reason := lost_main_state(run):
+            restart_scripts(run, reason)
         follow_group(run)
 
 
@@ -121,6 +123,12 @@ def fall_back_to_checkpoint(run: Run, reason: str) -> NoReturn:
     log_final(run)  # the next coordinator logs only the rounds after the checkpoint
     run.is_model_lost = True
     raise TrainingError(reason)
+
+
+def restart_scripts(run: Run, reason: str) -> None:
+    """Have all scripts start again from the newest checkpoint, unless the run is ending."""
+    if not (run.is_done or run.stop_reason):
+        fall_back_to_checkpoint(run, f"{reason} All scripts restart to stay exact.")
 
 
 def _note_holders(run: Run, members: list[str]) -> None:

@@ -24,6 +24,7 @@ from coterie.runs.trained_time import TrainedTime
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import SERVER, Hello, Stop, Welcome, WireMessage
+from coterie.transport.control.sample_key import SampleKey
 
 MAX_COMPARED_AGENTS = 8  # Later agents have been compared with these first ones too.
 
@@ -40,6 +41,7 @@ class BaseRun:
         self.num_agents = num_agents
         # The agents that the run starts; None means all.
         self.own_agents: Collection[str] | None = None
+        self.sample_key: SampleKey | None = None  # of a script
         self.staging_folder: Path | None = None  # where local agents write large files
         self.source_files: Mapping[str, str] = {}  # the user's code, by path
         self.shipped_files: dict[str, str] = {}  # the part of it that agents are sent
@@ -125,7 +127,10 @@ class BaseRun:
 
     def make_welcome(self, name: str = "", num_files: int = 0) -> Welcome:
         """Return the message that gives a new agent the job. `num_files` state files follow it."""
+        key = self.sample_key
+        gets_samples = self.job.share_data or not self.is_remote(name)
         return Welcome(
+            sample_key=(key.public, key.private if gets_samples else "") if key else None,
             job=self.job.model_dump(by_alias=True, mode="json"),
             num_files=num_files,
             code_digests=digests(self.source_files),

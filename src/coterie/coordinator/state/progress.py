@@ -82,6 +82,7 @@ class TrainingProgress:
         self.passed_barrier = -1  # the step at which they last met under timed rounds
         self.batch_division: BatchDivision | None = None  # once a script has reported it
         self.division_advice = ""  # that the log has shown last
+        self.changed_variables: dict[str, set[str]] = {}  # of a script, by agent
         self.restored_division: BatchDivision | None = None  # for which the scripts have restarted
         self.local_obstacle = ""  # what the scripts have done that rules out local steps
         self.num_local_rounds = 0  # that this coordinator has issued

@@ -96,6 +96,7 @@ from coterie.transport.control.channel import CONNECT_TIMEOUT_S, ControlClient, 
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import Goodbye, Hello, JobRefused, StateChunk, Welcome
+from coterie.transport.control.sample_key import SampleKey
 from coterie.transport.data.kafka import KafkaTopic
 from coterie.transport.data.relay import ServerTransport
 from coterie.transport.fetch.client import FetchClient
@@ -145,7 +146,7 @@ class _Joined:
     client: ControlClient
     transports: AgentTransports
     relauncher: Relauncher
-    may_retry: bool  # see Welcome
+    welcome: Welcome
 
     @property
     def folder(self) -> AgentFolder:
@@ -226,7 +227,7 @@ def _join_once(
             transports.file_sender.staging_folder = Path(welcome.staging_folder)
         restart = partial(_restart, settings, welcome, root)
         relauncher = Relauncher(client, restart)
-        joined = _Joined(hello, key, files, client, transports, relauncher, welcome.may_retry)
+        joined = _Joined(hello, key, files, client, transports, relauncher, welcome)
         with keep_awake(lambda: client.is_connected):
             if job.get("script") and (parsed := parse_job(job)).has_real_ranks:
                 return _host_ranks(parsed, joined, forwarder, rest_s), False
@@ -341,7 +342,9 @@ def _run_job(
             watch = partial(joined.folder.watch_script, is_resumed=bool(files), name=hello.name)
             context = replace(context, watch_files=watch, note_progress=client.note_progress)
             context = replace(context, terminate=partial(terminate_script, client))
-            if joined.may_retry:
+            if key := joined.welcome.sample_key:
+                context = replace(context, sample_key=SampleKey(*key))
+            if joined.welcome.may_retry:
                 context = replace(context, retry=joined.relauncher.retry)
             return _run_script(context, joined.relauncher), False
         if job.has_separate_tasks:

@@ -88,6 +88,7 @@ from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk
 from coterie.transport.control.rank_messages import Relaunch
+from coterie.transport.control.sample_key import SampleKey
 from coterie.transport.fetch.broker import FetchBroker
 
 if TYPE_CHECKING:  # A run imports these coordinators only if it needs them.
@@ -169,6 +170,8 @@ class CoordinatorProcess:
             run.trained.offset_s = earlier_s - run.elapsed_before_s
         run.own_agents = local_agent_names(self.job) if self.job.engine.kind == "local" else None
         run.staging_folder = self._run_folder.absolute() / STAGING_FOLDER
+        if run.job.script is not None:
+            run.sample_key = SampleKey.of_run(self._run_folder)
         run.source_files, run.shipped_files = self._offer.code, self._offer.shipped_code
         run.connect_files(self._hub.exchange, self._hub.outdated_files)
 

@@ -33,15 +33,9 @@ from coterie.scripts.adapters.step_gradient import Part
 from coterie.scripts.adapters.unsupported import script_frames, script_place
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.proxies import gradient_versions
-from coterie.scripts.user_loop.state.changed_numbers import ChangedNumbers, unrestored_warning
-from coterie.scripts.user_loop.state.script_variables import ScriptVariables
 from coterie.scripts.user_loop.steps.schedules import find_schedulers
 from coterie.tasks.datasets.samples import to_device
 
-REPEAT_WARNING = (
-    "A step was interrupted, so the script's loop receives its batches a second time. A counter "
-    "that does not check accelerator.sync_gradients counts that step twice."
-)
 PEEK_WARNING = (
     "The script takes a training batch at {place} (`{code}`) without training on it. That batch "
     "may hold only this agent's samples, and weights that the script loads afterwards replace the "
@@ -53,7 +47,6 @@ BATCH_NORM_OBSTACLE = (
 # A loop that asks for this many barriers within so few steps is faster in fixed rounds.
 NUM_CLOSE_BARRIERS = 4
 CLOSE_STEPS = 16
-REGISTER_REMEDY = "keep it in an object that you pass to accelerator.register_for_checkpointing"
 
 
 def training_loader(loaders: list[Any]) -> Any:
@@ -100,10 +93,8 @@ class AccelerateLoop(AcceleratedTraining):
         self._is_trained = self._trains_in_train_mode = False
         self.has_partial_batches = False  # since the script last iterated over another loader
         self._saved_buffers: list[tuple[Tensor, Tensor]] = []
-        self._has_left_epoch = False
+        self._has_left_epoch = self._is_new_epoch = False
         self._barrier_steps = deque[int](maxlen=NUM_CLOSE_BARRIERS)
-        self._numbers = ChangedNumbers()
-        self._numbers_at = {"step": 0}  # a peer may have noted its numbers a step before its state
         self._peek_warning = _peek_warning()  # until the script trains on its first batch
 
     @property
@@ -192,6 +183,7 @@ class AccelerateLoop(AcceleratedTraining):
             raise RealRanksNeeded(NO_BATCH_ERROR)
         if self._num_due:
             raise real_ranks_needed("shared/loop", "it steps before all accumulated batches")
+        self.me.state.end_attempt()
         groups, self._groups = self._groups, []
         if self._model_loss.is_usable:  # unless the script edits gradients
             versions = gradient_versions(self.steps.loop.model.parameters())
@@ -203,7 +195,7 @@ class AccelerateLoop(AcceleratedTraining):
         while not (is_taken := self.submit()) and self._model_loss.is_usable:
             self._compute_again(groups)
         if not is_taken:
-            self.me.warn(REPEAT_WARNING)
+            self.me.state.prepare_repetition()
             self._repeated = groups + self._repeated
             schedules = copy.deepcopy([each.state_dict() for each in self.steps.stateful])
             self._before_repeat = self.steps.rates(), schedules
@@ -238,6 +230,7 @@ class AccelerateLoop(AcceleratedTraining):
                 if self._peek_warning:
                     self.me.warn(self._peek_warning)
             self.steps.begin_epoch(num_skipped)
+            self._is_new_epoch = True
             return
         (optimizer,), first_step = self._use.optimizers, self._use.first_step
         batches = ScriptBatches(self.loader)
@@ -255,7 +248,7 @@ class AccelerateLoop(AcceleratedTraining):
             self.me.update_barriers(obstacle=BATCH_NORM_OBSTACLE)
         self._model_loss = ModelLoss(model)
         self.steps.stateful += self._use.registered
-        self.me.register_state(changed_numbers=self._numbers, numbers_at=self._numbers_at)
+        self.me.follows_limit = True
 
     def _next_group(self) -> list[Items]:
         """Return the batches up to the next optimizer step, or none at the end of the epoch."""
@@ -273,24 +266,14 @@ class AccelerateLoop(AcceleratedTraining):
         if not steps.is_open:
             if not steps.begin_step():
                 return []
-            self._follow_numbers()
+            self.me.state.begin_step(self._is_new_epoch)
+            self._is_new_epoch = False
         else:
             steps.require_fixed_rounds("the script accumulates without `accelerator.accumulate`")
         self.accelerator.sync_gradients = True  # until `accumulate` decides otherwise
         num = accumulate - self.accelerator.step % accumulate
         self._groups.append(self._repeated.pop(0) if self._repeated else steps.batches.take(num))
         return self._groups[-1]
-
-    def _follow_numbers(self) -> None:
-        """Note the script's numbers, and name those that passing over missed steps has changed."""
-        if self.steps.number < self._numbers_at["step"]:
-            return
-        variables = ScriptVariables(next(script_frames(), None))
-        keys = self._numbers.unrestored(variables, registered=self._use.registered)
-        if keys and self.steps.number == self._numbers_at["step"]:
-            self.me.warn(unrestored_warning(keys, REGISTER_REMEDY))
-        self._numbers.observe_step(variables)
-        self._numbers_at["step"] = self.steps.number
 
     def _give(self, loader: Any, parts: list[Part]) -> Iterator[Any]:
         is_last_group = not self._repeated and not self.steps.batches.peek(1)

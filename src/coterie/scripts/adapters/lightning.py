@@ -79,7 +79,6 @@ def _create(
     is_timed = isinstance(options.get("val_check_interval"), str | dict | timedelta)
     members = {"fit": fit, "has_timed_validation": is_timed and not trainer.fast_dev_run}
     trainer.callbacks.insert(0, type("FitHooks", (FitHooks, package.Callback), members)())
-    fit.is_queued = script.context.job.is_queued_script
     fit.attach(me, package, trainer)
 
 

@@ -21,7 +21,7 @@ from coterie.scripts.adapters.lightning_internals import (
     share_log_version,
     transfer_batch,
 )
-from coterie.scripts.adapters.lightning_progress import FitProgress, Numbers, has_own_state
+from coterie.scripts.adapters.lightning_progress import FitProgress, has_own_state
 from coterie.scripts.adapters.patching import announce_batch_size
 from coterie.scripts.adapters.script_batches import ScriptBatches
 from coterie.scripts.adapters.shared_steps import SharedSteps
@@ -60,7 +60,7 @@ class LightningFit:
     steps: SharedSteps
 
     def __init__(self) -> None:
-        self.has_begun = self.is_repeating = self.is_queued = self._is_starter = False
+        self.has_begun = self.is_repeating = self._is_starter = False
         self.part: Part | None = None  # of the current batch
         self.own_files: set[str] = set()  # checkpoints that the first agent wrote elsewhere
         self.epoch_groups: set[int] = set()  # the versions of the groups that trained this epoch
@@ -71,7 +71,6 @@ class LightningFit:
         self._loss: list[Any] = [None]  # of the open step
         self._missed_data: Any = None  # stands for all batches of an epoch that were missed
         self._loader: DataLoader[Any] | None = None
-        self._step_numbers: Numbers = []  # before the first `training_step` of this step
         self.may_stop_alone = False  # whether the script sets `trainer.should_stop` itself
         self._num_trainers = 0
         self._began_behind = False  # whether the others have already passed this step's batches
@@ -208,9 +207,7 @@ class LightningFit:
             self.me.local_obstacle = "the script validates within an epoch"
         settings = self.me.check_settings(has_loop=True)
         self.steps = SharedSteps(self.me, model, optimizer, batches, accumulate, step, settings)
-        # A queued script gets all its variables back, or a warning of its own.
-        warn = None if self.is_queued else self.me.warn
-        self._progress = FitProgress(trainer, self._package, warn)
+        self._progress = FitProgress(trainer)
         self.has_begun = True
         self.steps.stateful.append(self._progress)
         self.me.describe_loop = self._describe
@@ -259,7 +256,7 @@ class LightningFit:
     def training_step(self, run: Callable[..., Any], batch: Any, *arguments: Any) -> Any:
         """Call the module's `training_step`, but only once for each epoch that was missed."""
         if not self._arguments:
-            self._step_numbers = self._progress.numbers()
+            self.me.state.begin_step(self.trainer.fit_loop.batch_idx == 0)
         self._arguments.append(arguments)
         module = self.trainer.lightning_module
         if self.part is None or self.part.own or self.part.is_mirrored:
@@ -303,14 +300,12 @@ class LightningFit:
 
     def _repeat(self, optimizer: Optimizer) -> bool:
         """Compute an interrupted step again with new shares, without counting it twice."""
-        numbers = self._progress.numbers()
         self.is_repeating = True
         self.steps.begin_step()
         self._parts = self.steps.divide([part.batch for part in self._parts])
-        self._progress.load_numbers(self._step_numbers)
         optimizer.zero_grad()
-        _, is_finite = self._compute(optimizer, partial(self._train_parts, optimizer))
-        self._progress.load_numbers(numbers)
+        with self.me.state.counting_once():
+            _, is_finite = self._compute(optimizer, partial(self._train_parts, optimizer))
         self.is_repeating = False
         return is_finite
 

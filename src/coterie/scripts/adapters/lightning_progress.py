@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
 from contextvars import copy_context
 from typing import Any
 
 from torch import Tensor, nn
 
 from coterie.migrations.checkpoints import migrate_lightning_progress
-from coterie.scripts.adapters.lightning_attributes import OtherAttributes
 from coterie.training.serialization import copy_to_cpu
 
 Numbers = list[dict[str, Any]]
@@ -24,14 +22,11 @@ Numbers = list[dict[str, Any]]
 class FitProgress:
     """The callbacks, the schedulers and the counters of the script's own classes."""
 
-    def __init__(self, trainer: Any, package: Any, warn: Callable[[str], None] | None) -> None:
-        """Without `warn`, the attributes that are not restored are not compared."""
+    def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._warn = warn
         self._context = copy_context()  # Lightning is not patched in the worker's own context.
         self._model = trainer.lightning_module
         self._owners = [self._model, *filter(has_own_state, trainer.callbacks)]
-        self._others = OtherAttributes(self._owners, ignored=vars(package.LightningModule()))
         self._numbers: Numbers = []  # as they were when the step began
         self.num_taken = 0  # batches of this epoch before the step
         self._weights: dict[str, Any] | None = None
@@ -65,7 +60,6 @@ class FitProgress:
         return {
             "folder": os.getcwd(),
             "numbers": self._numbers,
-            "others": self._others.changed() if self._warn else {},
             "num_taken": self.num_taken,
             "metrics": {name: value.detach() for name, value in metrics.items()},
             "tensors": [_tensors_of(each) for each in self._owners[1:]],
@@ -92,8 +86,6 @@ class FitProgress:
         self._numbers, self.num_taken = state["numbers"], state["num_taken"]
         self.load_numbers(self._numbers)
         self._trainer.callback_metrics.update(state["metrics"])
-        if self._warn and (text := self._others.warning(state["others"])):
-            self._warn(text)
 
     def _stateful(self) -> list[Any]:
         trainer = self._trainer

@@ -596,6 +596,7 @@ class SharedSteps:
             # Under timed rounds, a peer may be at an earlier step.
             if self._me.is_timed and self.number > self._first_step:
                 self._arrived = None
+                self._me.state.drop_arrived()
                 return
             raise TrainingError(AHEAD_ERROR.format(own=self.number, requested=state["number"]))
         self._arrived = None

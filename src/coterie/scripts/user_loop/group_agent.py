@@ -41,12 +41,7 @@ from coterie.scripts.user_loop.dry_run import setup_from_script
 from coterie.scripts.user_loop.loop import NO_STEP_ERROR, ScriptLoop
 from coterie.scripts.user_loop.losses.loss_check import TURNS, CheckSettings, LossCheck
 from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, Reduction, SummedLosses
-from coterie.scripts.user_loop.move_obstacles import (
-    LoopStatus,
-    hand_over,
-    state_obstacle,
-    summarize,
-)
+from coterie.scripts.user_loop.move_obstacles import LoopStatus, hand_over
 from coterie.scripts.user_loop.output.program_changes import protect_from_programs
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
@@ -54,9 +49,10 @@ from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.scripts.user_loop.output.skipped_writes import SkippedWrites
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
 from coterie.scripts.user_loop.script_learner import ScriptLearner
-from coterie.scripts.user_loop.state.replayed_variables import ReplayedVariables
+from coterie.scripts.user_loop.state.loop_state import LoopState
+from coterie.scripts.user_loop.state.replayed_variables import ReplayedVariables, belongs_to_episode
 from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
-from coterie.scripts.user_loop.state.script_state import LOST_WARNING, LoopState, ScriptState
+from coterie.scripts.user_loop.state.script_state import ScriptState
 from coterie.scripts.user_loop.steps.multi_optimizer import OtherOptimizers
 from coterie.scripts.user_loop.steps.schedules import (
     SchedulerProxy,
@@ -83,6 +79,7 @@ from coterie.scripts.write_watcher import current_watcher, unwatched
 from coterie.sync.parser import parse
 from coterie.tasks.datasets.passes import Streamed
 from coterie.training.optimizer_state import needs_closure
+from coterie.training.parameter_vector import named_parameters
 from coterie.training.user_loop import CountRound
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import (
@@ -101,6 +98,7 @@ from coterie.transport.control.messages import (
     WireMessage,
 )
 from coterie.transport.control.rank_messages import Relaunch
+from coterie.transport.control.sample_key import SampleKey
 from coterie.transport.control.script_barriers import ScriptBarriers
 from coterie.transport.control.step_losses import StepPart, Totals
 
@@ -109,28 +107,18 @@ ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
     "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
 )
-NO_SCRIPT_STATE_WARNING = (
-    "This checkpoint holds no variables of the script, so any step counters and moving averages "
-    "start again. If training depends on them, start a new run."
+NO_SCRIPT_STATE_ERROR = (
+    "This checkpoint holds no variables of the script, so its counters and moving averages cannot "
+    "be restored. Load the weights in the script, and start a new run."
 )
 LOCAL_GATHER_ERROR = (
     "me.gather needs all agents to compute each step together, which this run's strategy does not "
     "guarantee. Start the run with --exact, or with --strategy all-reduce."
 )
-LATE_EPOCH_WARNING = (
-    "The run has reached its limit, so the script's remaining epochs evaluate and save the final "
-    "weights again without training. To skip them, loop over `me.epochs(n)`, or leave the loop "
-    "when `me.should_stop` is true."
-)
 AVERAGED_BUFFERS_WARNING = (
     "Training changes buffers of the model. Each agent updates them with its own samples, and they "
     "are then averaged, so they differ from those of one machine despite --exact. If that matters, "
     "run with --agents 1."
-)
-LATE_ROLLOUTS_WARNING = (
-    "An agent has joined after the first rollout, so its environments and unregistered variables "
-    "start from the beginning. If training depends on such state, as on a step counter or the "
-    "statistics of observations, pass it to me.register_state."
 )
 LOCAL_NORM_WARNING = (
     "With this strategy, SyncBatchNorm normalises each agent's part of the batch separately. Use "
@@ -155,6 +143,7 @@ class ScriptContext:
     terminate: Callable[[], object] = sys.exit  # ends the script as SIGTERM would
     # See `AgentFolder.watch_script`.
     watch_files: Callable[[Callable[[], bool]], Callable[[], list[str]]] = lambda is_main: list
+    sample_key: SampleKey = field(default_factory=SampleKey.generate)
 
 
 class GroupAgent(ScriptAgent):
@@ -164,6 +153,8 @@ class GroupAgent(ScriptAgent):
     shares_schedulers = True  # whether schedulers that were not prepared are found and stepped
     restores_loop = True  # whether a returning script is led to the step that the group has reached
     has_main_code = True  # whether the user's code may do work in the main process only
+
+    follows_limit = False  # whether a framework leaves the loop over epochs to the script
 
     max_steps = 0  # after which the script ends, if an adapter knows that
     script_steps: ScriptSteps | None = None
@@ -182,7 +173,7 @@ class GroupAgent(ScriptAgent):
         self._loop: ScriptLoop | None = None
         self._worker: Worker | None = None
         self._num_threads = torch.get_num_threads()
-        self._state = ScriptState(self._registered, self.warn)
+        self._state = ScriptState(self._registered, context.send)
         self._schedules = SharedSchedules()
         self._optimizers: dict[int, Optimizer] = {}  # as the script holds them
         self._scores = GroupScores(context.job.best, context.execute, context.file_sender)
@@ -287,11 +278,16 @@ class GroupAgent(ScriptAgent):
             finally:
                 self._final_status, self._has_ended_first = self.status, not self.has_run_ended
                 self.end_set_up()
-                self.end_replay()
+                self._state.close()
 
     def end_replay(self) -> None:
         """Note that a resumed script no longer repeats what it did before its checkpoint."""
         self._state.end_replay()
+
+    @property
+    def state(self) -> ScriptState:
+        """The script's own state, which adapters tell about the steps of their framework."""
+        return self._state
 
     def end_set_up(self) -> None:
         """Stop protecting the run's earlier files from the script's set-up."""
@@ -311,6 +307,7 @@ class GroupAgent(ScriptAgent):
     @property
     def is_first(self) -> bool:
         self._has_read_role_early |= self._worker is None
+        self._state.has_read_role = True
         worker = self._worker
         if worker and worker.membership.members and self.status is ScriptStatus.CURRENT:
             first = worker.membership.members[0]
@@ -326,6 +323,7 @@ class GroupAgent(ScriptAgent):
     @property
     def should_stop(self) -> bool:
         self.interruption.is_expected = True
+        self._state.late_turns.close()
         return self.has_run_ended
 
     @property
@@ -366,10 +364,6 @@ class GroupAgent(ScriptAgent):
             return self._is_returning
         return self._file_status() is ScriptStatus.BEHIND
 
-    def _warn_of_late_epoch(self) -> None:
-        if self._may_print():  # Another agent may only have been too late for a finished run.
-            self.warn(LATE_EPOCH_WARNING)
-
     def _may_save(self) -> bool:
         return self.is_first and not self._state.has_later_weights
 
@@ -393,7 +387,8 @@ class GroupAgent(ScriptAgent):
         if self.status is not ScriptStatus.BEHIND:
             worker = self._worker
             number = worker.committed_round if worker and worker.membership.members else -1
-            self._context.send(message.model_copy(update={"round": number}))
+            placed = message.model_copy(update={"round": number})
+            self._state.mute.show(partial(self._context.send, placed))
 
     def agree(self, value: T) -> T:
         if self._loop is None or not self._loop.has_begun:
@@ -465,7 +460,6 @@ class GroupAgent(ScriptAgent):
             if self.has_run_ended:
                 return
             yield number
-            self._state.begin_epoch()
 
     def rollouts(
         self, model: nn.Module, optimizer: Optimizer, num: int, num_steps: int
@@ -479,16 +473,16 @@ class GroupAgent(ScriptAgent):
         return self._iterate_rollouts(loop, num)
 
     def _iterate_rollouts(self, loop: ScriptLoop, num: int) -> Iterator[tuple[int, int]]:
+        self._state.is_own = belongs_to_episode
         loop.start_worker(self.start_worker)
-        self.end_replay()
-        if self._state.has_missed_steps and not self.has_run_ended:
-            self.warn(LATE_ROLLOUTS_WARNING)
         for number in self.epochs(num):
             loop.enter_epoch(self.start_worker)
             while (steps := loop.next_batch()) is not None:
+                self.end_replay()
                 yield number, len(steps)
                 loop.step()
             loop.is_in_epoch = False
+        self.end_replay()
 
     def _report_scores(self, model: nn.Module, metrics: dict[str, float]) -> None:
         counts = (0, 0, 0)
@@ -565,7 +559,6 @@ class GroupAgent(ScriptAgent):
             prepared.uncompiled_model, prepared.optimizer, batch_size, accumulate, order, self.warn
         )
         loop.report_inexact = self.report_inexact
-        loop.on_step_in_late_epoch = self._warn_of_late_epoch
         loop.on_cut_step = self.check_buffers
         take_over_clipping(loop.take_over_clip)
         sizes = LoaderSizes(batch_size, accumulate, len(prepared.samples))
@@ -737,7 +730,6 @@ class GroupAgent(ScriptAgent):
             loop.order.has_coupled_samples = True
         self._carry_state(worker)
         self._guard_weights(worker)
-        self._first_values = {} if self.is_alone else summarize(self._state.variables())
         worker.prepare_move = self._prepare_move
         learner.warm_up([0])
         stated = {"max_steps": self.max_steps, "division": loop.first_division}
@@ -761,38 +753,47 @@ class GroupAgent(ScriptAgent):
 
     def _carry_state(self, worker: Worker) -> None:
         """Make the script's state a part of the worker's, and resume both from any checkpoint."""
+        loop = self.loop
         if self.restores_loop:
-            has_schedulers = bool(self._schedules.parts)
             files = self._state.files
-            self._state = LoopState(
-                self._registered, self.loop, self.warn, has_schedulers, self._context.send
-            )
+            has_schedulers = bool(self._schedules.parts)
+            self._state = LoopState(self._registered, self._context.send, loop, has_schedulers)
             self._state.files = files
-            self.loop.handoff.while_waiting = self._state.waiting
-            self.loop.before_first_batch = self._state.rewind_for_repeated_step
-            self.loop.before_backward = self._state.note_early_updates
-        if self._state.files and (self.restores_loop or self._count_round):
-            sources = self._state.variables, self.loop_variables
-            self._state.replayed = ReplayedVariables(self.loop.model, *sources)
-        elif self.is_resumed and not (self.restores_loop or self._count_round):
-            self.warn(LOST_WARNING.format(names="environments and unregistered variables"))
-        worker.script_state = self._state
+            loop.handoff.while_waiting = self._state.waiting
+            loop.before_first_batch = self._state.begin_step
+        worker.script_state = state = self._state
+        state.is_main = self._leads_group
+        if self.interruption.is_expected:  # The script has read `should_stop`.
+            state.late_turns.close()
+        state.has_peers = not self.is_alone
+        if self.restores_loop or self.follows_limit:
+            loop.handoff.on_limit = state.follow_limit
+            loop.on_late_epoch = state.begin_late_epoch
+            loop.on_step_in_late_epoch = state.late_turns.note_step
+
+        def weights() -> dict[str, Tensor]:
+            return dict(
+                [*named_parameters(loop.model, loop.optimizer), *loop.model.named_buffers()]
+            )
+
+        key = self._context.sample_key
+        sources = self.loop_variables, self._registered.objects
+        state.replayed = ReplayedVariables(weights, state.variables(), key, *sources)
         if self._context.files:
             worker.resume(self._context.files)
-            if worker.committed_round and not self._state.has_missed_steps:
-                self.warn(NO_SCRIPT_STATE_WARNING)
-            self._state.has_missed_steps = False  # every agent starts from this checkpoint
+            if worker.committed_round and not state.has_missed_steps:
+                raise JobError(NO_SCRIPT_STATE_ERROR)
+            state.has_missed_steps = False  # every agent starts from this checkpoint
 
     def _describe_own_loop(self) -> LoopStatus:
         if not (isinstance(self._state, LoopState) and self._worker):
             return LoopStatus(0, "", {})
         epoch_steps = math.ceil(self._steps_per_epoch / self.loop.accumulate)
-        index = self._state.restarted_index(self.loop.num_epochs >= self._num_epochs)
         num_left = self._num_epochs * epoch_steps - self._worker.learner.num_steps
-        obstacle = index and f"the loop index `{index}` would start again within an epoch"
+        obstacle = ""
         if self._has_read_role_early:
             obstacle = "the script's set-up depends on `me.is_first`"
-        return LoopStatus(num_left, obstacle, self._state.restored_values())
+        return LoopStatus(num_left, obstacle, self._registered.state_dict())
 
     def _prepare_move(self, order: PrepareMove) -> MovePrepared:
         """Do this agent's part in a move of the main process, while the script waits."""
@@ -801,9 +802,12 @@ class GroupAgent(ScriptAgent):
         if order.task == "check":
             if num_left <= 0 and not order.goes_home:
                 obstacle = "Coterie cannot tell when the script's training ends"
-            known = self._first_values, self._state.restored_keys(), self.restores_loop
-            if obstacle := obstacle or state_obstacle(self._state.variables(), *known):
+            if obstacle:
                 return MovePrepared(obstacle=obstacle)
+        elif not self._state.is_exact:
+            return MovePrepared(obstacle="the other agent lacks values that need --share-data")
+        else:
+            status = status._replace(state={**self._state.changed_values(), **status.state})
         watcher = current_watcher()
         self._skipped_writes.forget()
         try:

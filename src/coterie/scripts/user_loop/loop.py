@@ -141,8 +141,8 @@ class ScriptLoop(StepSupply):
         self.loss_check: LossCheck | None = None
         self.report_inexact = warn
         self.before_first_batch: Callable[[], None] = lambda: None  # of each step
-        self.before_backward: Callable[[], None] = lambda: None
         self.on_step_in_late_epoch: Callable[[], None] = lambda: None
+        self.on_late_epoch: Callable[[], None] = lambda: None
         self.on_cut_step: Callable[[], None] = lambda: None
         self.batch_ratio = 1.0
         self._loss_factor = 1.0  # turns this agent's summed loss into that of the whole batch
@@ -280,6 +280,8 @@ class ScriptLoop(StepSupply):
         elif (self.reads_ahead or not self.has_stepped) and self._is_untouched():
             self._close_step()  # the batch is given again
         self._num_late_epochs += self.is_over
+        if self.is_over and not self.stop_signal:
+            self.on_late_epoch()
         if self._num_late_epochs > MAX_LATE_EPOCHS:
             print(
                 "coterie: the run has ended. Stopping this script, which does not check "
@@ -396,7 +398,6 @@ class ScriptLoop(StepSupply):
     @contextmanager
     def backward(self, loss: Tensor) -> Iterator[bool]:
         """Attribute a backward pass to the current batch, and yield whether it was replaced."""
-        self.before_backward()
         step = self.open_step
         is_unclear = self._prefetch or self.is_reading or (step and step.has_queued)
         if self.pace is Pace.UNKNOWN and is_unclear:

@@ -8,26 +8,18 @@ from __future__ import annotations
 import os
 import re
 import tempfile
-from collections import deque
-from collections.abc import Collection, Iterator, Mapping
-from numbers import Real
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-import numpy as np
-import torch
-
-from coterie.agents.group.recovery import is_plain
 from coterie.machine.files.records import records_folder
 from coterie.runs.folder.written_files import UNWATCHED, WrittenFiles
-from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariables
 from coterie.scripts.write_watcher import WriteWatcher
 from coterie.training.serialization import pack_state
 from coterie.transport.control.messages import MovePrepared, PrepareMove
 from coterie.transport.fetch.files import block_hash, describe
 from coterie.transport.fetch.shared_folder import is_hidden, name_files
 
-MAX_VALUES = 10_000  # A larger array holds data.
 NOT_SENT = "the script writes to {}, from where no files are sent"
 TEMPORARY = re.compile(r"tmp|torch|pymp-|coterie|\.$")  # how libraries begin their names there
 
@@ -39,42 +31,6 @@ class LoopStatus(NamedTuple):
     obstacle: str
     state: Mapping[str, object]  # by name; the script may have updated it in the main process only
     output_folder: str | os.PathLike[str] | None = None  # in which its framework saves checkpoints
-
-
-def summarize(variables: ScriptVariables) -> dict[Key, object]:
-    """Return a value for each variable that shows whether it changes."""
-    return {key: _summary(value) for key, value in variables.search()}
-
-
-def _summary(value: object) -> object:
-    if type(value) is torch.Tensor and is_plain(value):
-        return float(value.detach().float().abs().sum()) if value.numel() <= MAX_VALUES else None
-    if isinstance(value, np.ndarray):
-        return value.tobytes().strip(b"\0") if value.size <= MAX_VALUES else None
-    if isinstance(value, list | dict | set | deque):
-        return len(value)
-    return value if isinstance(value, Real | str) else None
-
-
-def state_obstacle(
-    variables: ScriptVariables,
-    first: Mapping[Key, object],
-    restored: Collection[Key],
-    has_own_loop: bool,
-) -> str:
-    """Name the variables that training has changed and still needs, but a successor lacks."""
-    names = set()
-    for key, value in variables.search():
-        is_private = any(name.startswith("_") for name in key[2:])  # such as a module's hooks
-        if is_private or any(key[:stop] in restored for stop in range(2, len(key) + 1)):
-            continue
-        if (now := _summary(value)) and now != first.get(key):
-            is_mutable = not isinstance(value, Real | str)
-            is_carried = variables.is_carried((*key, "") if is_mutable else key)
-            if is_carried or (is_mutable and not has_own_loop):
-                names.add(f"`{'.'.join(key[1:])}`")
-    listed = ", ".join(sorted(names))
-    return listed and f"another agent would lack {listed}, which the script has not registered"
 
 
 def hand_over(watcher: WriteWatcher, order: PrepareMove, status: LoopStatus) -> MovePrepared:

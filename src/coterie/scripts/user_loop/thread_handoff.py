@@ -65,6 +65,7 @@ class ThreadHandoff:
         self.while_waiting: Callable[[Any], AbstractContextManager[object]] = nullcontext
         self.before_answer: Callable[[], None] = lambda: None
         self.after_answer: Callable[[LoopRequest], None] = lambda request: None
+        self.on_limit: Callable[[], None] = lambda: None  # when the run ends without a signal
 
     def ask(self, request: LoopRequest) -> Any:
         """Send a request from the worker, and return the response or raise it if it is an error."""
@@ -98,4 +99,6 @@ class ThreadHandoff:
             self._answers.put(answer)
             request = self._requests.get()
         self.after_answer(request)
+        if isinstance(request, EndRequest) and not (request.signal or request.is_abrupt):
+            self.on_limit()
         return request

@@ -98,7 +98,7 @@ class SendState(WireMessage):
     includes_model: bool
     offers_weights: bool = False  # whether to provide pieces of the model that another agent sends
     lists_pieces: bool = False  # whether a staged file's pieces may save other agents an upload
-    is_interrupted: bool = False  # whether a script may end where it now waits
+    runs_on: bool = False  # whether a script then runs to its end, because a limit was reached
     # Set after training has ended. This and the next two fields are as in `Block`.
     next_epoch: int | None = None
     epoch_loss: float | None = None
@@ -435,12 +435,18 @@ class ScriptOutput(WireMessage):
     round: int | None = None
 
 
-class IndexMiscounted(WireMessage):
-    """The index of a script's `for` statement has counted a repeated step twice."""
+class RestartNeeded(WireMessage):
+    """A script's variables are no longer right, so all scripts must restart from a checkpoint."""
 
-    kind: Literal["index-miscounted"] = "index-miscounted"
-    variable: str
-    affects_training: bool  # It counts the steps of the run, or the learning rate has followed it.
+    kind: Literal["restart-needed"] = "restart-needed"
+    reason: str
+
+
+class ChangedVariables(WireMessage):
+    """Names the variables that later steps use, and that training has changed on this agent."""
+
+    kind: Literal["changed-variables"] = "changed-variables"
+    names: tuple[str, ...]
 
 
 class MainWorkMissed(WireMessage):
@@ -525,6 +531,7 @@ class Welcome(WireMessage):
     code_digests: dict[str, str] = Field(default_factory=dict)  # by path of the user's files
     source_files: dict[str, str] = Field(default_factory=dict)  # their text, if it is shipped
     staging_folder: str = ""  # where a local agent writes large files
+    sample_key: tuple[str, str] | None = None  # of a script's run; see `SampleKey`
     may_retry: bool = False  # whether the agent starts again if its script fails in the set-up
 
 
@@ -798,8 +805,8 @@ AgentMessage = Annotated[
     Hello | TaskReady | JobRefused | Heartbeat | StepProfile | HostReachability | LinkMeasurements
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
-    | IndexMiscounted | StepLoss | MovePrepared | ScriptBarriers | WeightsUsed
-    | MainWorkMissed
+    | MainWorkMissed | WeightsUsed
+    | RestartNeeded | ChangedVariables | StepLoss | MovePrepared | ScriptBarriers
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
     | FileOffer | CodeRaised | EpochOrder | BatchDivision | ChunksHeld,
     _BY_KIND,

@@ -17,7 +17,7 @@ import logging
 import operator
 import weakref
 from argparse import Namespace
-from collections import deque
+from collections import UserDict, deque
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from pathlib import PurePath
@@ -191,6 +191,9 @@ class Capture:
             return int(key)
         return key if type(key) in SCALARS else {"alias": self._paths[identity(key)]}
 
+    def _digest(self, tensor: Tensor) -> str:
+        return digest_of(tensor)
+
     def _describe_tensor(self, path: str, value: Any, limits: SizeLimits) -> tuple[str, Any]:
         is_array = isinstance(value, np.ndarray)
         if not is_array and not is_dense(value):
@@ -199,7 +202,7 @@ class Capture:
             is_activation = not is_array and not value.is_leaf
             return ("ignored", None) if is_activation else ("opaque", sampled_digest(value))
         tensor = torch.from_numpy(np.array(value)) if is_array else value.detach()
-        digest = self._digests[path] = digest_of(tensor)
+        digest = self._digests[path] = self._digest(tensor)
         self.state.tensors[digest], self.state.identities[path] = tensor, weakref.ref(value)
         first = (self.start or self.state).identities.get(path)
         is_trained = not is_array and value.is_leaf and value.requires_grad
@@ -280,6 +283,7 @@ def attributes_of(value: Any) -> dict[str, Any] | None:
         slots = (name for base in cls.__mro__ for name in vars(base).get("__slots__", ()))
         attributes |= {n: getattr(value, n) for n in slots if n[:2] != "__" and hasattr(value, n)}
     is_open = is_own or issubclass(cls, _OPEN_TYPES) or hasattr(cls, "load_state_dict")
+    is_open |= issubclass(cls, UserDict) or callable(getattr(cls, "to", None))  # such as a batch
     is_plain = attributes and {*map(type, attributes.values())} <= {*SCALARS, Tensor}
     return {k: v for k, v in attributes.items() if k not in _HOOKS} if is_open or is_plain else None
 

@@ -6,11 +6,50 @@ A running minimum does so, whereas a step's loss or an epoch's start time is ass
 from __future__ import annotations
 
 import dis
+import functools
 import re
 from collections.abc import Sequence
 from types import CodeType
 
 _LAST_IN_BLOCK = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_", "RAISE", "RERAISE")
+
+
+@functools.cache
+def is_live(code: CodeType, offset: int, name: str) -> bool:
+    """Return whether the code after an offset may read a variable before it assigns to it."""
+    start = next((each.offset for each in _instructions(code) if each.offset > offset), offset)
+    return _is_shared(code, name) or _is_read_first(_instructions(code), start, -1, name)
+
+
+@functools.cache
+def is_renewed(code: CodeType, offset: int, name: str) -> bool:
+    """Return whether a loop around an offset assigns to a variable, and never carries its value."""
+    stores = [each.offset for each in _instructions(code) if "STORE" in _accesses(each, name)]
+    is_assigned = any(at in loop for loop in loops_around(code, offset) for at in stores)
+    return is_assigned and not is_carried(code, offset, name, is_mutable=True)
+
+
+@functools.cache
+def loops_around(code: CodeType, offset: int) -> tuple[range, ...]:
+    """Return the offsets of each loop that contains an offset, beginning with the outermost."""
+    ends = {
+        each.argval: each.offset
+        for each in _instructions(code)
+        if each.opcode in dis.hasjrel and each.argval < each.offset
+        if "NO_INTERRUPT" not in each.opname
+    }
+    return tuple(range(at, end) for at, end in sorted(ends.items()) if at <= offset < end)
+
+
+@functools.cache
+def _instructions(code: CodeType) -> tuple[dis.Instruction, ...]:
+    return tuple(dis.get_instructions(code))
+
+
+def _is_shared(code: CodeType, name: str) -> bool:
+    """Return whether other functions use a variable."""
+    is_global = code.co_name == "<module>" and _is_used_within(code, name)
+    return is_global or name in code.co_cellvars + code.co_freevars
 
 
 def is_carried(code: CodeType, offset: int, name: str, is_mutable: bool = False) -> bool:
@@ -19,31 +58,30 @@ def is_carried(code: CodeType, offset: int, name: str, is_mutable: bool = False)
     A mutable value may change without an assignment. A variable that other functions use counts as
     carried, because they may run at any time.
     """
-    is_global = code.co_name == "<module>" and _is_used_within(code, name)
-    if is_global or name in code.co_cellvars + code.co_freevars:
+    if _is_shared(code, name):
         return True
-    instructions = list(dis.get_instructions(code))
+    instructions = _instructions(code)
     stores = [each.offset for each in instructions if "STORE" in _accesses(each, name)]
-    jumps = (each for each in instructions if each.opcode in dis.hasjrel)
-    loops = (range(each.argval, each.offset) for each in jumps if "NO_INTERRUPT" not in each.opname)
     return any(
         _is_read_first(instructions, loop.start, offset, name)
-        for loop in loops
-        if offset in loop and (is_mutable or any(at in loop for at in stores))
+        for loop in loops_around(code, offset)
+        if is_mutable or any(at in loop for at in stores)
     )
 
 
 def _accesses(instruction: dis.Instruction, name: str) -> list[str]:
     """Return each "LOAD" and "STORE" of a variable by an instruction, which may be fused."""
-    kinds = re.findall(r"(LOAD|STORE)_(?:FAST|NAME|GLOBAL)", instruction.opname)
     names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+    if name not in names:
+        return []
+    kinds = re.findall(r"(LOAD|STORE)_(?:FAST|NAME|GLOBAL)", instruction.opname)
     return [kind for kind, each in zip(kinds, names, strict=False) if each == name]
 
 
 def _is_used_within(code: CodeType, name: str) -> bool:
     """Return whether a function that some code defines uses a global variable."""
     for inner in (each for each in code.co_consts if isinstance(each, CodeType)):
-        instructions = dis.get_instructions(inner) if name in inner.co_names else ()
+        instructions = _instructions(inner) if name in inner.co_names else ()
         if any(_accesses(each, name) for each in instructions) or _is_used_within(inner, name):
             return True
     return False

@@ -13,22 +13,17 @@ import os
 import sys
 import sysconfig
 from argparse import Namespace
-from collections import Counter, deque
 from collections.abc import Iterator, Mapping, MutableMapping
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType, FrameType, SimpleNamespace
 from typing import Any
 
-import numpy as np
-from torch import Tensor, nn
-
-from coterie.scripts.user_loop.state.carried_variables import is_carried
+from coterie.scripts.user_loop.state.carried_variables import is_live, is_renewed, loops_around
 
 MAX_DEPTH = 2  # as in `self.ema.shadow`
 MAX_ENTRIES = 200  # a larger dict holds data
 _PACKAGE_FOLDER = Path(__file__).parents[3]
-_MUTABLE = (Tensor, np.ndarray, list, deque, set)
 _LIBRARY_FOLDERS = (Path(sysconfig.get_path("stdlib")), _PACKAGE_FOLDER)
 
 Key = tuple[str, ...]  # the function or module, the variable, and any entries within it
@@ -62,12 +57,14 @@ class ScriptVariables:
 
     def __init__(self, frame: FrameType | None) -> None:
         self.scopes: dict[str, tuple[MutableMapping[str, Any], FrameType | None]] = {}
+        self.sites: dict[str, tuple[CodeType, int]] = {}  # where each function stands
         while frame is not None and frame.f_globals.get("__name__") != "runpy":
             code, module = frame.f_code, frame.f_globals.get("__name__", "")
             if is_own_frame(frame):
                 self.scopes.setdefault(module, (frame.f_globals, None))
                 scope = module if code.co_name == "<module>" else f"{module}.{code.co_qualname}"
                 self.scopes[scope] = frame.f_locals, frame
+                self.sites[scope] = code, frame.f_lasti
             frame = frame.f_back
 
     def get(self, key: Key) -> Variable | None:
@@ -87,13 +84,39 @@ class ScriptVariables:
         for scope, (owner, _) in self.scopes.items():
             yield from _walk((scope,), owner)
 
-    def is_carried(self, key: Key) -> bool:
-        """Return whether a later turn of a running loop may use a variable's present value."""
-        owner, frame = self.scopes.get(key[0], ({}, None))
-        if frame is None:
+    def is_live(self, scope: str, name: str) -> bool:
+        """Return whether the script may still read a variable's present value."""
+        return scope not in self.sites or is_live(*self.sites[scope], name)
+
+    def is_kept(self, scope: str, name: str) -> bool:
+        """Return whether a later step may read a variable's present value, unlike a batch's."""
+        if scope not in self.sites:
             return True
-        is_mutable = len(key) > 2 or isinstance(owner.get(key[1]), _MUTABLE)
-        return is_carried(frame.f_code, frame.f_lasti, key[1], is_mutable)
+        return is_live(*self.sites[scope], name) and not is_renewed(*self.sites[scope], name)
+
+    def has_loop(self, scope: str) -> bool:
+        """Return whether a function stands within a loop, or the scope is that of a module."""
+        return scope not in self.sites or bool(loops_around(*self.sites[scope]))
+
+    def again(self) -> ScriptVariables:
+        """Return the variables anew, since a function's are only a copy."""
+        return ScriptVariables(next((at for _, at in self.scopes.values() if at), None))
+
+    def indices(self) -> dict[Key, int]:
+        """Return the integer variables of the running `for` statements, the outermost first."""
+        return {
+            (scope, name): value
+            for scope, (code, offset) in reversed(self.sites.items())
+            for name in _running_targets(code, offset)
+            if type(value := self.scopes[scope][0].get(name)) is int
+        }
+
+
+@functools.cache
+def _running_targets(code: CodeType, offset: int) -> tuple[str, ...]:
+    """Return the variables of the `for` statements whose bodies contain an offset."""
+    loops = for_loops(code).items()
+    return tuple(name for at, names in loops if at.start < offset < at.stop for name in names)
 
 
 def _walk(key: Key, owner: Mapping[str, Any]) -> Iterator[tuple[Key, Any]]:
@@ -165,42 +188,3 @@ def for_loops(code: CodeType) -> dict[range, list[str]]:
             if is_target:
                 names = loops[range(each.offset, each.argval)] = []
     return loops
-
-
-class WeightCopies:
-    """Recognises copies of a model's weights, such as a moving average.
-
-    >>> model = nn.Linear(2, 1)
-    >>> [WeightCopies(model).matches(each) for each in (nn.Linear(2, 1), model.state_dict())]
-    [True, False]
-    """
-
-    def __init__(self, model: nn.Module) -> None:
-        parameters = list(model.parameters())
-        parts = model.children() if isinstance(model, nn.ModuleList | nn.ModuleDict) else [model]
-        self._shapes = [
-            Counter(p.shape for p in part.parameters() if p.requires_grad) for part in parts
-        ]
-        own: list[Tensor] = [p for p in parameters if p.requires_grad]
-        own += [p.grad for p in own if p.grad is not None and not p.grad.is_sparse]
-        self._addresses = {tensor.data_ptr() for tensor in own}
-
-    def matches(self, value: object) -> bool:
-        """Return whether a value has a tensor for each trained parameter, in memory of its own."""
-        tensors = tensors_of(value)
-        if not tensors or any(tensor.data_ptr() in self._addresses for tensor in tensors):
-            return False
-        shapes = Counter(tensor.shape for tensor in tensors)
-        return any(wanted and wanted <= shapes for wanted in self._shapes)
-
-
-def tensors_of(value: object) -> list[Tensor]:
-    """Return a module's parameters, or the items of a dict or list that holds only tensors."""
-    if isinstance(value, nn.Module):
-        value = list(value.parameters())
-    items = value.values() if isinstance(value, dict) else value if type(value) is list else ()
-    are_dense = all(
-        type(item) in (Tensor, nn.Parameter) and not (item.is_sparse or item.is_meta)
-        for item in items
-    )
-    return list(items) if are_dense else []
