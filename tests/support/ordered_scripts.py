@@ -14,6 +14,7 @@ from coterie.scripts.user_loop.group_agent import ScriptContext
 from coterie.scripts.user_loop.script import run_script
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
+from coterie.transport.control.sample_key import SampleKey
 
 
 class Relaunched(BaseException):
@@ -79,10 +80,11 @@ def block(first: int, data_epoch: int = 0) -> messages.Block:
     )
 
 
+KEY = SampleKey.generate()
 MEMBERSHIP = messages.Membership(version=1, members=("agent-0",))
 STOP = messages.Stop(reason="enough")
 CTRL_C = messages.Stop(reason="interrupted", signal="SIGINT")
-SAVE = messages.SendState(group_version=1, ticket=2, includes_model=True, is_interrupted=True)
+SAVE = messages.SendState(group_version=1, ticket=2, includes_model=True)
 
 
 def offer_epoch(data_epoch: int) -> messages.OfferEpoch:
@@ -105,7 +107,8 @@ def run(
     job = script_job(path, args, {"agents": num_agents, **keys}).with_launcher(launcher)
     hello = messages.Hello(name=name, pid=1, cores=1.0, memory_bytes=1, device="cpu", endpoint="")
     connection = orders.execute, orders.send, lambda: orders.lost_reason
-    return run_script(ScriptContext(hello, job, files, *connection, relaunch=orders.relaunch))
+    options = {"relaunch": orders.relaunch, "sample_key": KEY}
+    return run_script(ScriptContext(hello, job, files, *connection, **options))
 
 
 PLAIN = """import torch, torch.distributed as dist

@@ -407,7 +407,6 @@ def test_resumed_and_late_rollouts_keep_their_counters():
     (first,) = run_agents(train, {"a": [group(1, "a"), *rollout(0), save]})
     orders = [group(1, "a"), *rollout(1), offer(1, 2), STOP]
     (resumed,) = run_agents(train, {"a": orders}, first.checkpoint)
-    print(resumed.sent[-2:])
     assert (resumed.result, resumed.warnings) == ([0, 1], [])
     rest = [group(2, "ab"), offer(2, 1), STOP]
     first, late = run_agents(train, {"a": [group(1, "a"), *rollout(0), *rest], "b": rest})

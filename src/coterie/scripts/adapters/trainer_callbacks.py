@@ -113,8 +113,7 @@ class TrainerProgress:
                     setattr(callback, name, _placed_like(value, own))
 
     def _callbacks(self) -> dict[str, Any]:
-        callbacks = (c for c in self._trainer.callback_handler.callbacks if not is_reporter(c))
-        ordered = sorted(callbacks, key=lambda each: type(each).__name__)
+        ordered = own_callbacks(self._trainer)
         return {f"{type(each).__name__} {at}": each for at, each in enumerate(ordered)}
 
     def _attributes(self, callback: object) -> dict[str, Any]:
@@ -124,6 +123,12 @@ class TrainerProgress:
             if value is not self._trainer.model
             and (isinstance(value, nn.Module) or _is_data(value))
         }
+
+
+def own_callbacks(trainer: Any) -> list[Any]:
+    """Return the callbacks that hold state of the script, in an order that all agents share."""
+    callbacks = (each for each in trainer.callback_handler.callbacks if not is_reporter(each))
+    return sorted(callbacks, key=lambda each: type(each).__name__)
 
 
 def as_plain(value: Any) -> Any:

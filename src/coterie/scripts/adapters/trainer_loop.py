@@ -32,6 +32,7 @@ from coterie.scripts.adapters.trainer_callbacks import (
     has_user_callback,
     is_tracker,
     may_decide_alone,
+    own_callbacks,
     step_callback,
 )
 from coterie.scripts.adapters.trainer_logs import TrainerLogs
@@ -156,7 +157,7 @@ class TrainerLoop(AcceleratedTraining):
         self._logs = TrainerLogs(self.me, self.steps, trainer, self._plain_log)
         self.steps.stateful += [trainer.lr_scheduler, TrainerProgress(trainer), self._logs]
         self.me.describe_loop = self._describe
-        self.me.loop_variables = lambda: vars(trainer)
+        self.me.loop_variables = lambda: vars(trainer) | {"callbacks": own_callbacks(trainer)}
         self._state_barriers()
 
     def _state_barriers(self) -> None:

@@ -473,7 +473,6 @@ class GroupAgent(ScriptAgent):
         return self._iterate_rollouts(loop, num)
 
     def _iterate_rollouts(self, loop: ScriptLoop, num: int) -> Iterator[tuple[int, int]]:
-        self._state.is_own = belongs_to_episode
         loop.start_worker(self.start_worker)
         for number in self.epochs(num):
             loop.enter_epoch(self.start_worker)
@@ -754,14 +753,16 @@ class GroupAgent(ScriptAgent):
     def _carry_state(self, worker: Worker) -> None:
         """Make the script's state a part of the worker's, and resume both from any checkpoint."""
         loop = self.loop
+        state = ScriptState(self._registered, self._context.send)
         if self.restores_loop:
-            files = self._state.files
             has_schedulers = bool(self._schedules.parts)
-            self._state = LoopState(self._registered, self._context.send, loop, has_schedulers)
-            self._state.files = files
-            loop.handoff.while_waiting = self._state.waiting
-            loop.before_first_batch = self._state.begin_step
-        worker.script_state = state = self._state
+            state = LoopState(self._registered, self._context.send, loop, has_schedulers)
+            loop.handoff.while_waiting = state.waiting
+            loop.before_first_batch = state.begin_step
+        elif self._count_round is None:
+            state.is_own = belongs_to_episode
+        state.files = self._state.files
+        worker.script_state = self._state = state
         state.is_main = self._leads_group
         if self.interruption.is_expected:  # The script has read `should_stop`.
             state.late_turns.close()

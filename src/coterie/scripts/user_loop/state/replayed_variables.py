@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from types import CodeType
@@ -123,7 +124,7 @@ class ReplayedVariables:
             return {"is_too_large": True}
         new = present.changes([*script.scopes, FRAMEWORK])
         kept = sorted({_root(path) for path in new.nodes if self.is_kept(script, path)})
-        shapes = {each.shape for each in present.weights.values()}
+        averages = self._weight_copies(present, new.nodes)
         texts = {text for code, _ in script.sites.values() for text in _texts_in(code)}
         firsts = {id(each()) for each in self.start.identities.values()}
         first_digests = set(map(_digest_in, self.start.nodes.values()))
@@ -132,14 +133,33 @@ class ReplayedVariables:
             value = present.values[path]
             digest = _digest_in(node)
             is_known = digest and id(value) in firsts and digest in first_digests
-            is_open = is_known or not _may_hold_samples(value, _root(path) in kept, shapes, texts)
-            part = public if is_open or _is_buffer(path) else private
+            is_state = _root(path) in kept
+            is_open = is_known or _is_buffer(path) or (is_state and path in averages)
+            part = private if not is_open and _may_hold_samples(value, is_state, texts) else public
             part.nodes[path] = node
             if digest and not is_known:
                 part.tensors[digest] = new.tensors[digest]
         saved = {"nodes": public.nodes, "tensors": public.tensors, "folder": self._folder}
         saved |= {"kept": kept, "first": [root for root in kept if root in self.start.nodes]}
         return saved | {"samples": (private.nodes, private.tensors)}
+
+    def _weight_copies(self, present: ScriptCapture, paths: Collection[str]) -> set[str]:
+        """Return the paths of tensors like a weight that were there at first, or come in a set."""
+        shapes = {each.shape for each in present.weights.values()}
+        by_root = defaultdict[str, dict[str, Any]](dict)
+        for path in paths:
+            if isinstance(value := present.values[path], Tensor) and value.shape in shapes:
+                by_root[_root(path)][path] = value.shape
+        return {
+            path
+            for found in by_root.values()
+            for path in found
+            if self._are_all_weights(found.values()) or _digest_in(self.start.nodes.get(path, ""))
+        }
+
+    def _are_all_weights(self, shapes: Collection[Any]) -> bool:
+        trained = [each.shape for each in self._weights().values() if each.requires_grad]
+        return len(trained) > 1 and Counter(trained) <= Counter(shapes)
 
     def seal(self, saved: Saved) -> Saved:
         """Encrypt the values that may hold samples, so that the changes can leave this process."""
@@ -166,9 +186,9 @@ class ReplayedVariables:
     def is_new_batch(self, root: str, value: object) -> bool:
         """Return whether a variable was set after training began, and holds samples."""
         tensors = [each for each in tree_leaves(value) if isinstance(each, Tensor) and each.ndim]
-        shapes = {each.shape for each in self._weights().values()}
         is_new = self.start.nodes.get(root, _FLAG).startswith('["scalar",')
-        return is_new and any(each.shape not in shapes for each in tensors)
+        shapes = [each.shape for each in tensors]
+        return is_new and bool(shapes) and not self._are_all_weights(shapes)
 
     def user_objects(self) -> list[object]:
         """Return the script's own objects among those that a framework keeps."""
@@ -305,10 +325,10 @@ def _is_buffer(path: str) -> bool:
     return _parent(path).endswith((child("", "_buffers"), child("", "_parameters")))
 
 
-def _may_hold_samples(value: Any, is_kept: bool, shapes: set[Any], texts: set[str]) -> bool:
-    """Return False for a single number, the script's own text, a history or a copy of a weight."""
+def _may_hold_samples(value: Any, is_kept: bool, texts: set[str]) -> bool:
+    """Return False for a single number, for the script's own text and for a history of those."""
     if isinstance(value, Tensor | np.ndarray):
-        return value.ndim > 0 and not (is_kept and (value.shape in shapes or value.shape == (1,)))
+        return value.ndim > 0 and not (is_kept and value.shape == (1,))
     if isinstance(value, str):
         return value not in texts
     if isinstance(value, Collection) and not isinstance(value, Mapping):

@@ -23,6 +23,7 @@ from coterie.scripts.user_loop.state.carried_variables import is_live, is_renewe
 
 MAX_DEPTH = 2  # as in `self.ema.shadow`
 MAX_ENTRIES = 200  # a larger dict holds data
+_RUNNERS = ("runpy", "coterie.scripts.user_loop.main_module")  # call the script
 _PACKAGE_FOLDER = Path(__file__).parents[3]
 _LIBRARY_FOLDERS = (Path(sysconfig.get_path("stdlib")), _PACKAGE_FOLDER)
 
@@ -58,7 +59,7 @@ class ScriptVariables:
     def __init__(self, frame: FrameType | None) -> None:
         self.scopes: dict[str, tuple[MutableMapping[str, Any], FrameType | None]] = {}
         self.sites: dict[str, tuple[CodeType, int]] = {}  # where each function stands
-        while frame is not None and frame.f_globals.get("__name__") != "runpy":
+        while frame is not None and frame.f_globals.get("__name__") not in _RUNNERS:
             code, module = frame.f_code, frame.f_globals.get("__name__", "")
             if is_own_frame(frame):
                 self.scopes.setdefault(module, (frame.f_globals, None))
