@@ -77,13 +77,14 @@ def test_a_successor_adds_only_the_lines_that_were_missing(start):
     assert shown(h)[2:] == ["loss 0.41", "accuracy 0.9", "same", "same"]
 
 
-def test_a_main_process_that_is_lost_after_training_fails_the_run(start):
+def test_a_main_process_that_is_lost_after_training_runs_again(start):
     h = start()
     h.connect().run_until_sent(messages.Stop)
     say(h, "b", "test accuracy 0.9", 100)
     h.kill("a")
     h.run_to_end()
     assert shown(h) == ["test accuracy 0.9"]
+    assert h.run.is_model_lost
     assert "lost after the last step" in h.run.failure
 
 

@@ -24,7 +24,7 @@ from coterie.coordinator.decisions.replanning import (
 )
 from coterie.coordinator.decisions.script_steps import is_at_barrier
 from coterie.coordinator.early_start import is_long_alone, may_skip_stragglers, start_early
-from coterie.coordinator.main_process import LOST_AT_END_ERROR, complete_output, lacks_final_files
+from coterie.coordinator.main_process import complete_output, lacks_final_files
 from coterie.coordinator.rounds.evaluate_and_save import (
     end_epoch,
     evaluate,
@@ -473,8 +473,6 @@ def finish(run: Run) -> Steps:
     has_ended = run.progress.script_end_reason or run.has_final_weights(run.progress.main_agent)
     run.has_script_finished = bool(run.progress.script_end_reason if is_interrupted else has_ended)
     is_lost = not has_ended if run.job.is_queued_script else lacks_final_files(run)
-    if is_lost and run.stop_reason and not run.job.is_queued_script:
-        raise TrainingError(LOST_AT_END_ERROR)
     if is_lost and not run.stop_reason:
         fall_back_to_checkpoint(run, "The script's main process was lost after the last step")
 

@@ -9,11 +9,6 @@ from coterie.coordinator.state.run_state import Run
 from coterie.runs.log import events
 from coterie.runs.log.event_text import printable
 
-LOST_AT_END_ERROR = (
-    "The script's main process was lost after the last step, before it had written its files. Run "
-    "again with --resume to write them."
-)
-
 
 def required_agent(run: Run) -> str:
     """Return the agent that every plan must include, or "" if there is none.
@@ -113,7 +108,7 @@ def summary_notes(run: Run) -> list[str]:
 def lacks_final_files(run: Run) -> bool:
     """Return whether no main process has surely run the script's code after its last step."""
     progress = run.progress
-    if not (run.has_begun and progress.main_agent) or run.is_interrupted or run.failure:
+    if not (run.has_begun and progress.main_agent) or run.failure:
         return False
     return _is_lost(run) or progress.main_moved_round >= progress.ledger.committed
 

@@ -351,7 +351,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
             includes_model=name == sender,
             offers_weights=name in helpers,
             lists_pieces=not all(map(run.is_local, savers)),
-            runs_on=is_final and not run.is_interrupted,
+            runs_on=is_final,
             next_epoch=next_epoch,
             epoch_loss=run.progress.epoch_loss,
             epoch_scores=run.epoch_scores,
