@@ -23,6 +23,7 @@ from coterie.scripts.user_loop.state.registered_state import RegisteredState
 from coterie.scripts.user_loop.state.replayed_variables import Outcome, ReplayedVariables
 from coterie.scripts.user_loop.state.script_capture import ScriptCapture
 from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariables
+from coterie.scripts.user_loop.weight_watch import ignoring_reads
 from coterie.training.serialization import copy_to_cpu
 from coterie.transport.control.messages import (
     ChangedVariables,
@@ -291,7 +292,7 @@ class ScriptState:
             return
         self.has_read_role = False
         self._reported_step = num
-        with suppress(CheckpointError):
+        with suppress(CheckpointError), ignoring_reads():
             names = self.replayed.changed(script, self._capture_all(script), is_own=True)
             if names.keys() - self._changed:
                 self._changed |= names.keys()
