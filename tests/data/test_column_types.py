@@ -171,7 +171,7 @@ def warnings(column, cells):
 @pytest.mark.parametrize("zones", [("-05:00", "-04:00"), (" EST", " EDT"), ("", "")])
 def test_a_time_zone_that_training_lacked_is_reported(zones):
     cells = [f"{day} {n % 24:02}:00{zones[n % 2]}" for n, day in enumerate(DAYS)]
-    column = fit(cells)
+    column = fit(cells, split=Split("none"))
     assert column.kind == "date"
     assert not warnings(column, [*cells, "", "2023-05-01 17:00"])
     assert "in line 3, in a time zone" in warnings(column, ["", "2023-05-01T21:00:00.000Z"])

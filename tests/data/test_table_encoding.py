@@ -9,7 +9,7 @@ from coterie.data.features.table_encoding import (
     unfamiliar_values,
 )
 from coterie.data.features.table_fitting import fit_table
-from coterie.data.samples.split import choose_held_out
+from coterie.data.features.table_split import LabelledRows, Split
 from coterie.data.tables.csv_table import parse_csv
 from coterie.errors import JobError
 
@@ -96,9 +96,12 @@ def test_the_types_of_columns_are_found_and_useless_ones_are_named():
 
 def test_held_out_rows_do_not_affect_the_fit():
     labels = np.arange(50) * 1.5
-    is_test = choose_held_out(labels, 0.2)
+    groups = np.arange(50)
+    split = Split("group", "g")
+    is_test = LabelledRows(table(g=groups), (), groups, labels).held_out(split)
     x = np.where(is_test, 1000, np.arange(50) % 5 + 2)
-    keys = fit_table(table(x=x, y=np.where(is_test, -7, labels)), "y").keys
+    cells = table(g=groups, x=x, y=np.where(is_test, -7, labels))
+    keys = fit_table(cells, "y", split=split, unused="g").keys
     assert keys["columns"][0]["bins"] == [2, 6]
     assert keys["label_mean"] == pytest.approx(labels[~is_test].mean(), abs=0.01)
 

@@ -45,7 +45,7 @@ def test_duplicates_stay_together_despite_row_numbers_spelling_and_missing_label
     spec, text, train, test = prepare()
     assert (len(set(test)), set(train) & set(test)) == (16, set())
     assert "repeat in 319 of 399 rows, first in line 83" in text
-    released = TableSpec(**spec.model_dump(exclude={"split"}))
+    released = TableSpec(**spec.model_dump(exclude={"split", "split_version"}))
     expected = rows[1:][choose_held_out(rows[1:] / 1, 0.2)]
     assert read_datasets(released, ".")[1].tensors[1].flatten().tolist() == expected.tolist()
 
@@ -79,9 +79,9 @@ def test_groups_stay_together(num_groups, num_held):
 def test_a_validation_file_replaces_the_split():
     write(a=A[:300], y=N[:300])
     write("v.csv", y=N[290:], a=A[290:])
-    _, text, train, _ = prepare(validation="v.csv")
-    assert len(train) == 300
-    assert "10 of 110 held-out rows also occur in training" in text
+    _, text, train, test = prepare(validation="v.csv")
+    assert (len(train), test.min()) == (300, 300)
+    assert "10 of 110 validation rows are left out of the score" in text
 
 
 @pytest.mark.parametrize(

@@ -82,6 +82,8 @@ def test_the_digest_depends_on_the_files_but_not_on_how_accents_are_stored():
     digests = []
     for form, num in (("NFC", 5), ("NFD", 5), ("NFC", 6)):
         write_images(form, ["a", unicodedata.normalize(form, "é")], num)
+        for path in Path(form).glob("*/*"):  # The content decides which images are held out.
+            Image.new("L", (1, 1 + int(path.stem)), 9 * (path.parent.name == "a")).save(path)
         digests.append(images_task("x", ImagesSpec(**task_keys(form)), ".").examples_digest)
     assert digests[0] == digests[1] != digests[2]
 
@@ -208,8 +210,13 @@ def test_copies_stay_on_one_side_of_the_split():
     for path in [*Path("photos").glob("*/*.png")]:
         shutil.copy(path, path.with_stem(f"{path.stem} copy"))
     keys = image_job(Path("photos"), "", Path())[0]["task"]
-    for split, is_shared in ((keys.pop("split"), False), ("random", True)):
-        task = images_task("x", ImagesSpec(**keys, split=split), ".")
+    former = {"split_version": None}
+    for changes, is_shared in (
+        ({"split": "random"}, False),
+        (former, False),
+        ({**former, "split": "random"}, True),
+    ):
+        task = images_task("x", ImagesSpec(**keys | changes), ".")
         train, test = (
             {p.numpy().tobytes() for p in each.pixels} for each in (task.train, task.test)
         )

@@ -14,7 +14,7 @@ from coterie.serving.outputs import predictions as held_out
 
 def test_a_task_without_test_samples_needs_a_file(monkeypatch, tmp_path):
     source = SimpleNamespace(
-        name="pole", spec="of a task that learns by acting", root=".", job=None
+        name="pole", spec="of a task that learns by acting", root=".", job=None, is_run=False
     )
     monkeypatch.setattr(held_out.Source, "find", lambda run, runs: source)
     monkeypatch.setattr(held_out, "TorchModel", SimpleNamespace)

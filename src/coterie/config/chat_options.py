@@ -52,6 +52,7 @@ class ChatOptions:
     has_former_prompts: bool = False  # as runs with a `data_version` below 3 were trained
     template_date: date | None = None
     vision: Vision | None = None  # Without it, a record's `images` are a field like any other.
+    splits_by_content: bool = True
 
 
 DEFAULT_OPTIONS = ChatOptions()

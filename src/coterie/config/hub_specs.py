@@ -23,12 +23,15 @@ class HubSpec(PretrainedSpec):
     holdout: Annotated[float, Field(strict=True, gt=0, lt=1)] | None = None
     """The fraction of the samples that is held out if the job names no test data. The default is
     0.05, but at most 200 samples."""
+    split_version: Literal[1, 2] | None = None
+    """With 2, samples are held out by their content, and with 1 by their position. A new run uses 2
+    by default, and a resumed run keeps its version."""
     max_grad_norm: Positive | None = 1.0
     """The norm to which gradients are clipped."""
 
     model_builder = "coterie.tasks.hub.model:trained_model"
 
-    _serialize = omitted_if_none("revision")
+    _serialize = omitted_if_none("revision", "split_version")
 
     @property
     def scores(self) -> tuple[str, ...]:

@@ -35,7 +35,10 @@ class ImagesSpec(PretrainedSpec):
     holdout: Annotated[float, Field(strict=True, gt=0, lt=1)] = 0.2
     """The fraction of each class that is held out if there is no `test`."""
     split: Literal["random", "distinct"] = "random"
-    """How images are held out. `distinct` keeps identical files on one side of the split."""
+    """Whether identical files stay on one side with `split_version` 1. With 2, they always do."""
+    split_version: Literal[1, 2] | None = None
+    """With 2, samples are held out by their content, and with 1 by their position. A new run uses 2
+    by default, and a resumed run keeps its version."""
     classes: Annotated[list[Name], Field(min_length=2)]
     """The names of the subfolders, in the order of the model's outputs."""
     pretrained: Name | None = None
@@ -73,7 +76,7 @@ class ImagesSpec(PretrainedSpec):
     # Another split would evaluate on images that were trained on.
     preprocessing_keys = frozenset({"classes", "size", "channels", "mean", "std", "split"})
 
-    _serialize = omitted_if_none("revision", "freeze_batch_norm")
+    _serialize = omitted_if_none("split_version", "revision", "freeze_batch_norm")
 
     @model_validator(mode="after")
     def _check_consistency(self) -> ImagesSpec:

@@ -11,7 +11,7 @@ from coterie.config.chat_options import ChatOptions, ColumnRole, Condition, Temp
 from coterie.config.data_names import Encoding, listed
 from coterie.config.fields import Flag, JobSection, Positive, omitted_if_none, with_short_form
 from coterie.config.post_training import REWARD, DistillationSpec, DpoSpec, GrpoSpec
-from coterie.config.task_section import BaseModelRef, TaskSection
+from coterie.config.task_section import BaseModelRef, SplitSpec
 from coterie.errors import JobError
 
 MODEL_VERSION: Final = 2
@@ -59,7 +59,7 @@ class LoraSpec(JobSection):
         return self.alpha or 2 * self.rank
 
 
-class LanguageModelSpec(TaskSection):
+class LanguageModelSpec(SplitSpec):
     """Fine-tuning of a Hugging Face causal language model on conversations or text.
 
     >>> LanguageModelSpec(model="openai-community/gpt2", train="chats.jsonl").lora.rank
@@ -108,6 +108,9 @@ class LanguageModelSpec(TaskSection):
     cause a warning, and duplicates may be on both sides of the validation split. With 1 and 2, the
     examples of a thinking model may differ from its served prompts. Below 4, several rejected
     responses become one. A new run uses 4 by default, and a resumed run keeps its version."""
+    split_version: Literal[1, 2] | None = None
+    """With 2, samples are held out by their content, and with 1 by their position. A new run uses 2
+    by default, and a resumed run keeps its version."""
     model_version: Literal[1, 2] | None = None
     """With 2, the model is the class that its checkpoint names, and its encoders stay frozen. With
     1, it is the text-only class, and LoRA adapts what PEFT calls `all-linear`. A new run uses 2 by
@@ -145,7 +148,12 @@ class LanguageModelSpec(TaskSection):
     validates_itself = True
 
     _serialize = omitted_if_none(
-        "encoding", "adapter", "adapter_revision", "chat_template", "evaluate_start"
+        "encoding",
+        "adapter",
+        "adapter_revision",
+        "chat_template",
+        "evaluate_start",
+        "split_version",
     )
 
     @model_validator(mode="after")
@@ -185,7 +193,13 @@ class LanguageModelSpec(TaskSection):
         """The keys that say how records are read."""
         version = self.data_version or 1  # Only the runs of earlier releases have none.
         return ChatOptions(
-            self.columns, self.keep, self.ignore, version, version < 3, self.template_date
+            self.columns,
+            self.keep,
+            self.ignore,
+            version,
+            version < 3,
+            self.template_date,
+            splits_by_content=self.splits_by_content,
         )
 
     @property

@@ -43,8 +43,12 @@ class TableSpec(PretrainedSpec):
     holdout: Annotated[float, Field(strict=True, gt=0, lt=1)] = 0.2
     """The fraction of `train` that is held out if there is no `test`."""
     split: Literal["random", "distinct", "time", "group"] = "random"
-    """How rows are held out. `distinct` keeps rows with equal inputs on one side, `time` holds out
-    the latest rows, and `group` holds out whole groups."""
+    """How rows are held out. `distinct` keeps rows with equal inputs on one side, and `random` does
+    so unless they are separate observations. `time` holds out the latest rows, and `group` holds
+    out whole groups."""
+    split_version: Literal[1, 2] | None = None
+    """With 2, samples are held out by their content, and with 1 by their position. A new run uses 2
+    by default, and a resumed run keeps its version."""
     split_column: Name | None = None
     """The column with each row's time or group. A time is a date or a number."""
     split_date_order: Literal["dmy", "mdy", "ymd"] | None = None
@@ -92,6 +96,7 @@ class TableSpec(PretrainedSpec):
     _serialize = omitted_if_none(
         "encoding",
         "data_version",
+        "split_version",
         "missing",
         "label_missing",
         "revision",
@@ -144,6 +149,11 @@ class TableSpec(PretrainedSpec):
         return self.data_version == 2
 
     @property
+    def has_text(self) -> bool:
+        """Whether a column is read as text."""
+        return any(column.kind == "text" for column in self.columns)
+
+    @property
     def column_names(self) -> tuple[str, ...]:
         """The names of the input columns."""
         return tuple(column.name for column in self.inputs)
@@ -152,7 +162,7 @@ class TableSpec(PretrainedSpec):
     def _check_inputs(self) -> TableSpec:
         if not self.inputs:
             raise JobError("All `columns` are ignored. Give one of them another `type`.")
-        if self.pretrained and all(column.kind != "text" for column in self.columns):
+        if self.pretrained and not self.has_text:
             raise JobError("`pretrained` needs a column with `type: text`. Add one, or remove it.")
         if self.revision and self.pretrained is None:
             raise JobError("`revision` needs a `pretrained` model. Remove the key.")

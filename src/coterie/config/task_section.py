@@ -10,12 +10,13 @@ from __future__ import annotations
 import abc
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
 from coterie.config.data_names import listed
 from coterie.config.fields import JobSection
 
 DATA_KEYS = {"train", "validation", "test"}
+SPLIT_VERSION: Final = 2
 
 
 @dataclass(frozen=True)
@@ -110,7 +111,24 @@ class TaskSection(JobSection):
         return self
 
 
-class PretrainedSpec(TaskSection):
+class SplitSpec(TaskSection):
+    """A task whose samples Coterie reads itself, and divides into training and held-out ones."""
+
+    if TYPE_CHECKING:  # Subclasses declare it, because the order of keys is that of stored jobs.
+        split_version: int | None
+
+    @property
+    def splits_by_content(self) -> bool:
+        """Whether samples are held out by their content. Only earlier runs have no version."""
+        return self.split_version == SPLIT_VERSION
+
+    def pinned(self, stored: Mapping[str, Any] | None) -> Self:
+        new = self.split_version or SPLIT_VERSION
+        version = new if stored is None else stored.get("split_version")
+        return self.model_copy(update={"split_version": version})
+
+
+class PretrainedSpec(SplitSpec):
     """A task that can fine-tune the model named by its keys `pretrained` and `revision`."""
 
     if TYPE_CHECKING:  # Subclasses declare these, because their order is that of stored jobs.

@@ -11,13 +11,14 @@ from typing import Any, Unpack
 
 from coterie.config.installed import installed_trackers
 from coterie.config.job import Job, parse_job
+from coterie.config.task_section import PretrainedSpec
 from coterie.errors import CoterieError, JobError
 from coterie.federation.networked import NetworkLink
 from coterie.federation.owner import OwnerAgent, owner_task
 from coterie.federation.server import FederatedRun, GuestLink
 from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.launch.result import RunResult
-from coterie.launch.start.choose_trainer import keep_base_files, pin_base_model
+from coterie.launch.start.choose_trainer import keep_base_files, pin_base_model, pin_versions
 from coterie.launch.train import (
     MakeOptimizer,
     RunOptions,
@@ -123,6 +124,8 @@ def launch_federation(
 ) -> RunResult:
     """Run a job with real or simulated guests. Bad input raises a CoterieError."""
     saved = _checkpoint_of(resume)
+    if isinstance(job.task, PretrainedSpec):  # The owner holds out a part of its table or folder.
+        job = pin_versions(job, saved)
     job = _pin_split(pin_base_model(job, saved), saved)
     owner = OwnerAgent(job, owner_task(job))
     link: GuestLink = (

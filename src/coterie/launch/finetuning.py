@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import needs_caller
 from coterie.config.overrides import with_overrides
+from coterie.data.samples.split_record import SPLIT_FILE, SplitRecord, following
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.launch.display.output import WriteOutput
 from coterie.launch.evaluation.closing import Closing, closing_report
@@ -89,7 +90,9 @@ def write_job(
     elif "validation" not in task and source and (held_out := source.held_out_split()):
         task["validation"] = names_in_job(held_out)
     if source:
-        prepared = finetuning_job(name, task, overrides, partial(_resumed_task, settings, runs))
+        # The samples that the command shows and scores have to be those that the run holds out.
+        with following(_split_before(start, resumed)):
+            prepared = finetuning_job(name, task, overrides, partial(_resumed_task, settings, runs))
     else:
         prepared = federated_job(name, task, overrides)
     if start and start.source:
@@ -110,6 +113,17 @@ def write_job(
     if prepared.sample and not is_dry_run:  # Later, collections of garbage would slow this down.
         importlib.import_module("peft" if prepared.spec.lora else "transformers.modeling_utils")
     return path, prepared
+
+
+def _split_before(
+    start: earlier_run.EarlierModel | None, resumed: Sequence[Path]
+) -> SplitRecord | None:
+    """Return the record of the run that the job resumes or starts from."""
+    from coterie.launch.start.earlier_split import split_of_run
+
+    if start and start.source and start.source.is_run:
+        return split_of_run(start.source.path)
+    return next(filter(None, (SplitRecord.read(folder / SPLIT_FILE) for folder in resumed)), None)
 
 
 def _how_to_change(path: Path, command: str = "train") -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,12 +19,10 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from coterie.config.images_spec import ImagesSpec
-from coterie.data.samples.image_folder import (
-    class_numbers,
-    hold_out,
-    hold_out_distinct,
-    list_labelled,
-)
+from coterie.data.samples.held_out import note_left_out
+from coterie.data.samples.image_folder import class_numbers, list_labelled
+from coterie.data.samples.image_split import Sides, scored_images, split_by_names, split_images
+from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.machine.compute.host_copies import hand_over, stack_for, to_device
 from coterie.runs.log.event_text import join_some
@@ -164,14 +163,22 @@ class ImagesTask(Supervised):
         return self.train.digest
 
 
+def _list_sides(spec: ImagesSpec, train_folder: Path, test_folder: Path) -> Sides:
+    images = list_labelled(train_folder)[0]
+    if spec.test:
+        test = list_labelled(test_folder)[0]
+        is_scored = scored_images(images, test) | (not spec.splits_by_content)
+        warn(test_folder, note_left_out(is_scored, "images"))
+        return images, [*itertools.compress(test, is_scored)]
+    if spec.splits_by_content:
+        return split_images(images, spec.holdout)
+    return split_by_names(images, spec.holdout, spec.split == "distinct")
+
+
 def _read_folders(spec: ImagesSpec, root: str) -> LoadedData:
     train_folder = Path(root, spec.train)
     test_folder = Path(root, spec.test or spec.train)
-    train = list_labelled(train_folder)[0]
-    split = hold_out_distinct if spec.split == "distinct" else hold_out
-    train, test = (
-        (train, list_labelled(test_folder)[0]) if spec.test else split(train, spec.holdout)
-    )
+    train, test = _list_sides(spec, train_folder, test_folder)
     labels = class_numbers(train, spec.classes, train_folder)
     found = set(labels)
     if missing := [each for number, each in enumerate(spec.classes) if number not in found]:

@@ -6,21 +6,21 @@ Shape suffixes: S is the number of samples.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from hashlib import blake2b
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.data.tables.cell_numbers import is_number
+from coterie.data.samples.split_record import Hashes, contains
 from coterie.data.tables.column import Column
 
-Hashes = NDArray[np.uint64]
 MAX_HASHED_CHARS = 1_000_000  # Texts that agree this far count as duplicates.
 _MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 
 
 def hash_cells(cells: Column, rows_S: NDArray[Any]) -> Hashes:
-    """Hash the cells in these rows. The hashes of texts differ between processes."""
+    """Hash the cells in these rows, in the same way on every machine."""
     if 2 * len(rows_S) < len(cells):
         cells, rows_S = cells.take(rows_S), np.arange(len(rows_S))
     point_S, comma_S = (each[rows_S] for each in cells.readings)
@@ -36,7 +36,8 @@ def hash_cells(cells: Column, rows_S: NDArray[Any]) -> Hashes:
 
 def _hash_text(cell: str) -> int:
     words = cell[:MAX_HASHED_CHARS].casefold().split()
-    return hash(" ".join(["text", *words]))  # "" would have the hash of 0.
+    digest = blake2b(" ".join(words).encode(errors="replace"), digest_size=8).digest()
+    return int.from_bytes(digest, signed=True)
 
 
 def combine(columns: Iterable[Hashes]) -> Hashes:
@@ -49,25 +50,16 @@ def combine(columns: Iterable[Hashes]) -> Hashes:
     return total_S
 
 
-def first_equal(columns: Sequence[Column], rows_S: NDArray[Any]) -> NDArray[np.int64]:
-    """Return for each of these rows the position of the first one with the same values.
+def first_equal(hashes_S: Hashes) -> NDArray[np.int64]:
+    """Return for each hash the position of the first one that equals it.
 
-    >>> first_equal([Column(["a", "b", " A"]), Column(["1", "1", "1.0"])], np.arange(3))
-    array([0, 1, 0])
+    >>> first_equal(hash_cells(Column(["a", "1", " A", "1.0"]), np.arange(4)))
+    array([0, 1, 0, 1])
     """
-    first_S = np.arange(len(rows_S))
-    places = first_S.copy()
-    hashes = np.zeros(len(rows_S), np.uint64)
-    # Numbers are cheap to hash, and usually leave few rows for which the texts matter.
-    for num, cells in enumerate(sorted(columns, key=lambda each: not is_number(each[0])), start=1):
-        hashes = combine([hashes, hash_cells(cells, rows_S[places])])
-        if num % 3 == 0 or not is_number(cells[0]):
-            _, groups, sizes = np.unique(hashes, return_inverse=True, return_counts=True)
-            places = places[sizes[groups] > 1]
-            hashes = hashes[sizes[groups] > 1]
-            if not len(places):
-                return first_S
-    _, firsts, groups = np.unique(hashes, return_index=True, return_inverse=True)
+    ordered_S = np.sort(hashes_S)
+    first_S = np.arange(len(hashes_S))
+    places = np.flatnonzero(contains(ordered_S[1:][ordered_S[1:] == ordered_S[:-1]], hashes_S))
+    _, firsts, groups = np.unique(hashes_S[places], return_index=True, return_inverse=True)
     first_S[places] = places[firsts[groups]]
     return first_S
 

@@ -8,21 +8,27 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import chain
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.config.task_section import SPLIT_VERSION
 from coterie.data.features.column_cells import is_blank, locate
 from coterie.data.features.column_dates import fit_century, fit_date_format
 from coterie.data.features.duplicates import combine, count_chance_repeats, first_equal, hash_cells
+from coterie.data.samples.held_out import Mask, Samples, hold_out, hold_out_latest, remember, unseen
 from coterie.data.samples.split import (
     MIN_DISTINCT_ROWS,
     are_observations,
+    checked_rows,
+    checked_split,
     choose_groups,
     choose_held_out,
     choose_latest,
 )
+from coterie.data.samples.split_record import Hashes
 from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 
@@ -37,12 +43,14 @@ class Split:
     column: str | None = None
     date_order: str | None = None
     fraction: float = HOLDOUT
+    version: int | None = SPLIT_VERSION
 
     def job_keys(self) -> dict[str, Any]:
         """Return the keys for the `task` section."""
         keys = {
             "holdout": self.fraction,
             "split": self.kind,
+            "split_version": self.version,
             "split_column": self.column,
             "split_date_order": self.date_order,
         }
@@ -59,9 +67,15 @@ class LabelledRows:
     targets_S: NDArray[Any]
 
     @cached_property
+    def inputs_S(self) -> Hashes:
+        """A hash of each row's inputs, which does not depend on the order of the columns."""
+        hashes = (hash_cells(self.table.cells(name), self.rows_S) for name in sorted(self.inputs))
+        return combine(chain([np.zeros(len(self.rows_S), np.uint64)], hashes))
+
+    @cached_property
     def first_S(self) -> NDArray[np.int64]:
         """For each row, the position of the first one that has the same inputs."""
-        return first_equal([*map(self.table.cells, self.inputs)], self.rows_S)
+        return first_equal(self.inputs_S)
 
     @property
     def is_repeat_S(self) -> NDArray[np.bool_]:
@@ -70,13 +84,51 @@ class LabelledRows:
 
     def held_out(self, split: Split) -> NDArray[np.bool_]:
         """Return whether each row is held out."""
+        if split.kind == "none":
+            return np.zeros(len(self.rows_S), bool)
+        samples = self._samples(split)
+        if split.version != SPLIT_VERSION:
+            return remember(samples, self._by_position(split), split.fraction)
+        name = split.column or "the inputs"
+        if split.kind == "time":
+            times_S = self._times(name, split.date_order)
+            return checked_split(hold_out_latest(samples, times_S, split.fraction, name), name)
+        is_held_S = hold_out(samples, split.fraction)
+        if split.kind == "random":
+            return checked_rows(is_held_S, split.fraction)
+        return checked_split(is_held_S, name)
+
+    def scored(self, validation: LabelledRows, split: Split) -> Mask:
+        """Return which rows of a validation file are scored, if these rows are trained on."""
+        is_new_S = unseen(self._samples(split), Samples(validation.inputs_S, validation.inputs_S))
+        return is_new_S | (split.kind == "random" or split.version != SPLIT_VERSION)
+
+    def _samples(self, split: Split) -> Samples:
+        """Identify the rows without their labels, which may be corrected later."""
+        classes_S = self.targets_S if self.targets_S.dtype.kind == "i" else None
+        keys_S = self.inputs_S.copy()
+        repeated = np.flatnonzero(np.bincount(self.first_S)[self.first_S] > 1)
+        if split.column:
+            groups_S = hash_cells(self.table.cells(split.column), self.rows_S)
+            if split.kind == "time":
+                groups_S = (self._times(split.column, split.date_order) + 0.0).view(np.uint64)
+            groups_S = combine([groups_S, np.ones(1, np.uint64)])  # It differs from any key.
+            keys_S[repeated] = combine([keys_S[repeated], groups_S[repeated]])
+            return Samples(keys_S, groups_S, classes_S)
+        # Rows with equal inputs are numbered in the order of their labels. The first has no number.
+        repeated = repeated[np.lexsort((self.targets_S.ravel()[repeated], keys_S[repeated]))]
+        numbers = np.arange(len(repeated)) - keys_S[repeated].searchsorted(keys_S[repeated])
+        later = repeated[numbers > 0]
+        keys_S[later] = combine([keys_S[later], numbers[numbers > 0].astype(np.uint64)])
+        return Samples(keys_S, keys_S if split.kind == "random" else self.inputs_S, classes_S)
+
+    def _by_position(self, split: Split) -> Mask:
+        """Choose the rows as `split_version` 1 does."""
         match split.kind, split.column:
-            case "none", _:
-                return np.zeros(len(self.rows_S), bool)
             case "distinct", _:
                 return choose_groups(self.first_S, self.targets_S, split.fraction, "the inputs")
             case "group", str(name):
-                first_S = first_equal([self.table.cells(name)], self.rows_S)
+                first_S = first_equal(hash_cells(self.table.cells(name), self.rows_S))
                 return choose_groups(first_S, self.targets_S, split.fraction, name)
             case "time", str(name):
                 return choose_latest(self._times(name, split.date_order), split.fraction, name)
@@ -131,13 +183,9 @@ class LabelledRows:
         remedy = "set `split: distinct` in the job" if split.kind == "random" else "remove them"
         return [*notes, *_note_seen(is_seen, remedy)]
 
-    def note_overlap(self, validation: CsvTable, rows: NDArray[Any]) -> list[str]:
+    def note_overlap(self, validation: LabelledRows) -> list[str]:
         """Warn about the rows of a validation file that are also among these."""
-        seen, new = (
-            combine(hash_cells(table.cells(name), chosen) for name in self.inputs)
-            for table, chosen in ((self.table, self.rows_S), (validation, rows))
-        )
-        return _note_seen(np.isin(new, seen), "remove them")
+        return _note_seen(np.isin(validation.inputs_S, self.inputs_S), "remove them")
 
 
 def _note_seen(is_seen: NDArray[Any], remedy: str) -> list[str]:

@@ -1,12 +1,10 @@
-"""Finds, checks and splits labelled images that lie in one subfolder for each class."""
+"""Finds and checks labelled images that lie in one subfolder for each class."""
 
 from __future__ import annotations
 
 import hashlib
 import io
-import itertools
 import unicodedata
-from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -15,7 +13,6 @@ from pathlib import Path
 from coterie.config.installed import require_package
 from coterie.data.samples.datasets import class_number
 from coterie.data.samples.images import decode_image, list_images, list_subfolders, on_white
-from coterie.data.samples.split import find_groups
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
@@ -106,46 +103,6 @@ def class_numbers(
     labels = dict.fromkeys(image.label for image in images)
     numbers = {name: class_number(name, classes, f"the subfolders of {folder}") for name in labels}
     return [numbers[image.label] for image in images]
-
-
-def hold_out(
-    images: Sequence[LabelledImage], fraction: float
-) -> tuple[list[LabelledImage], list[LabelledImage]]:
-    """Split each class into training and held-out images, by the hashes of their names.
-
-    Each class keeps a training image, and holds one out if it has a second.
-    """
-    held: set[LabelledImage] = set()
-    by_label = sorted(images, key=lambda image: image.label)
-    for _, group in itertools.groupby(by_label, lambda image: image.label):
-        shuffled = sorted(group, key=lambda image: _digest(image.name.encode(errors="replace")))
-        held.update(shuffled[: min(max(1, round(fraction * len(shuffled))), len(shuffled) - 1)])
-    if not held:
-        raise JobError(
-            "Each class has only one image, or copies of it, so none can be held out for "
-            "evaluation. Add more."
-        )
-    return [i for i in images if i not in held], [i for i in images if i in held]
-
-
-def hold_out_distinct(
-    images: Sequence[LabelledImage], fraction: float
-) -> tuple[list[LabelledImage], list[LabelledImage]]:
-    """Split like `hold_out`, but keep identical files on one side."""
-    try:
-        sizes_bytes = [image.path.stat().st_size for image in images]
-        counts = Counter(sizes_bytes)
-        contents = [
-            _digest(image.path.read_bytes()) if counts[size] > 1 else size
-            for image, size in zip(images, sizes_bytes, strict=True)
-        ]
-    except OSError as error:
-        raise JobError(f"{error.filename} cannot be read: {error.strerror}. Check it.") from None
-    originals = {i: images[n] for i, n in zip(images, find_groups(contents), strict=True)}
-    held = set(hold_out([*dict.fromkeys(originals.values())], fraction)[1])
-    return [i for i in images if originals[i] not in held], [
-        i for i in images if originals[i] in held
-    ]
 
 
 def check_images(images: Sequence[LabelledImage]) -> list[ImageFacts]:

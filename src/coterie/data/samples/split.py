@@ -1,4 +1,7 @@
-"""Chooses the samples that are held out, in the same way on every machine.
+"""Groups duplicates, and chooses samples by position or time, in the same way on every machine.
+
+Federations, separate tasks and runs with `split_version` 1 split their data with these functions.
+Other runs use `held_out.py`.
 
 Duplicates form a group, which stays on one side. `first_S` is the first sample of each sample's
 group. Stored runs resume with their split, so the order in which a function chooses never changes.
@@ -84,11 +87,15 @@ def choose_held_out(targets_S: NDArray[Any], fraction: float) -> NDArray[np.bool
     >>> targets_S[choose_held_out(targets_S, 0.2)]
     array([0, 0, 0, 1])
     """
-    is_chosen_S = _stratified(targets_S, fraction)
+    return checked_rows(_stratified(targets_S, fraction), fraction)
+
+
+def checked_rows(is_chosen_S: NDArray[np.bool_], fraction: float) -> NDArray[np.bool_]:
+    """Return a split of single rows, unless a side has fewer than two."""
     if min(is_chosen_S.sum(), (~is_chosen_S).sum()) < 2:
         raise JobError(
-            f"{len(targets_S)} labelled rows are too few to hold out {fraction:.0%} of them and "
-            "train on the rest. Add more rows."
+            f"{len(is_chosen_S)} labelled rows are too few to hold out {fraction:.0%} of them "
+            "and train on the rest. Add more rows."
         )
     return is_chosen_S
 
@@ -109,7 +116,7 @@ def choose_groups(
     firsts_G = np.flatnonzero(first_S == np.arange(len(first_S)))
     is_chosen_S = np.zeros(len(first_S), bool)
     is_chosen_S[firsts_G] = _stratified(targets_S[firsts_G], max(fraction, 1 / len(firsts_G)))
-    return _checked(is_chosen_S[first_S], name)
+    return checked_split(is_chosen_S[first_S], name)
 
 
 def choose_latest(times_S: NDArray[Any], fraction: float, name: str) -> NDArray[np.bool_]:
@@ -120,10 +127,11 @@ def choose_latest(times_S: NDArray[Any], fraction: float, name: str) -> NDArray[
     """
     times_G, counts_G = np.unique(times_S, return_counts=True)
     misses = np.abs(counts_G.cumsum()[:-1] - (1 - fraction) * len(times_S))
-    return _checked(times_S > times_G[misses.argmin() if len(misses) else 0], name)
+    return checked_split(times_S > times_G[misses.argmin() if len(misses) else 0], name)
 
 
-def _checked(is_chosen_S: NDArray[np.bool_], name: str) -> NDArray[np.bool_]:
+def checked_split(is_chosen_S: NDArray[np.bool_], name: str) -> NDArray[np.bool_]:
+    """Return a split by the values of `name`, unless a side has fewer than two rows."""
     if min(is_chosen_S.sum(), (~is_chosen_S).sum()) < 2:
         raise JobError(
             f"There are too few different values of {name} to hold out some rows and train on the "

@@ -15,6 +15,7 @@ from coterie.config.job import Job, parse_job
 from coterie.config.language_model import OBJECTIVES, LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.config.post_training import OnlineSpec
+from coterie.config.task_section import SPLIT_VERSION
 from coterie.data.files.sources import DataSource, choose_encoding
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import listed_ids, stop_token_ids
@@ -151,6 +152,8 @@ def _finetuning_job(
     max_length = _max_length(spec, config, resumed)
     if (version := resumed.chat_options.data_version if resumed else DATA_VERSION) > 1:
         task = {**task, "data_version": version}
+    if split_version := resumed.split_version if resumed else SPLIT_VERSION:
+        task = {**task, "split_version": split_version}
     encoding, detected = _encoding(spec, job.root, resumed)
     task = {**task, "encoding": encoding} if encoding else task
     spec = _draft(name, task, lr, overrides)[1].with_prompts(resumed, date.today())

@@ -10,8 +10,9 @@ from coterie.data.features.column_dates import fit_date_format
 from coterie.data.features.dates import YEARLESS
 from coterie.data.features.table_encoding import known_values, labelled_rows, read_values
 from coterie.data.features.table_fitting import FittedTable
-from coterie.data.features.table_split import Split
+from coterie.data.features.table_split import LabelledRows, Split
 from coterie.data.files.sources import DataSource, reading
+from coterie.data.samples.held_out import note_left_out
 from coterie.data.tables.csv_table import CsvTable, find_columns
 from coterie.data.tables.records import read_records
 from coterie.errors import JobError
@@ -58,7 +59,7 @@ class HeldOutOptions:
 
 
 def with_validation(fitted: FittedTable, test: DataSource) -> FittedTable:
-    """Count the rows of a validation file, and warn about those that are trained on."""
+    """Count the rows of a validation file, and report those that are trained on."""
     spec = TableSpec(train="", **fitted.keys)
     with reading(test):
         known = known_values(spec.inputs, spec.classes)
@@ -66,5 +67,8 @@ def with_validation(fitted: FittedTable, test: DataSource) -> FittedTable:
         table = without_marks(table, spec.missing_marks)
         read_values(table, spec.inputs)  # A wrong cell must stop the job from being written.
         rows = labelled_rows(table, spec)
-    notes = [*fitted.notes, *fitted.labelled.note_overlap(table, rows)]
-    return replace(fitted, num_test=len(rows), notes=notes)
+    train = fitted.labelled
+    validation = LabelledRows(table, train.inputs, rows, rows)
+    is_scored = train.scored(validation, train.fit_split(Split(), spec.has_text))
+    notes = note_left_out(is_scored, "rows") or train.note_overlap(validation)
+    return replace(fitted, num_test=int(is_scored.sum()), notes=[*fitted.notes, *notes])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import os
 import statistics
@@ -12,6 +13,7 @@ from typing import Any
 
 import torch
 
+from coterie.config.task_section import SPLIT_VERSION
 from coterie.data.pretrained.task_model import image_model_name, locate_version
 from coterie.data.samples.coco import annotation_files, split_name
 from coterie.data.samples.image_folder import (
@@ -21,10 +23,10 @@ from coterie.data.samples.image_folder import (
     check_images,
     class_numbers,
     find_splits,
-    hold_out_distinct,
     list_labelled,
     note_doubtful,
 )
+from coterie.data.samples.image_split import scored_images, split_images
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_internals import BatchNorm
@@ -65,7 +67,7 @@ def image_job(
     if test_folder is None:
         task["holdout"] = holdout or min(HOLDOUT, float(f"{MAX_HELD_OUT / len(train):.1g}"))
         task["split"] = "distinct"
-        train, test = hold_out_distinct(train, task["holdout"])
+        train, test = split_images(train, task["holdout"])
     else:
         task["test"], test = relative_path(test_folder, root), _list_and_warn(test_folder)
         class_numbers(test, classes, test_folder)
@@ -73,6 +75,9 @@ def image_job(
     model_keys, optimizer = _choose_model(model, classes, root)
     facts = check_images([*train, *test])
     warn(folder, note_doubtful([*train, *test], facts, is_distinct=test_folder is None))
+    if test_folder is not None:
+        test = [*itertools.compress(test, scored_images(train, test))]
+    task["split_version"] = SPLIT_VERSION
     task |= {"classes": classes, **_fit(facts), **model_keys, "jitter": 0.1, "flip": False}
     [(label, num_largest)] = Counter(image.label for image in test).most_common(1)
     lines = [

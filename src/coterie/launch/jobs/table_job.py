@@ -58,7 +58,9 @@ def table_job(
         unused = (split.column or "") if is_unused else ""
         fitted = fit_table(table, table.names[-1], is_classification, split, unused, schema)
     fitted = with_validation(fitted, test) if test else fitted
-    split_keys = {"test": test.job_value(root)} if test else fitted.split.job_keys()
+    split_keys = fitted.split.job_keys()
+    if test:
+        split_keys = {"test": test.job_value(root), "split_version": fitted.split.version}
     keep_table(path, table, table.names[-1])
     task = _task_keys(path, root, encoding, split_keys)
     values = {"task": {**task, **fitted.keys}, **_training_keys(fitted.num_train)}

@@ -38,6 +38,7 @@ from coterie.runs.folder.run_folder import ResumePoint, RunRefused
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 FILE = "the file"
+TEST_DATA, VALIDATION_DATA = "the test data", "the validation data"
 UNNAMED = "the objects of the calling program"
 DATA_KEYS = {"columns", "keep", "ignore", "max_length", "chat_template"}
 REWARD_KEYS = {"rewards", "reward_weights"}
@@ -46,7 +47,7 @@ OBJECTIVE_KEYS = {"max_new_tokens", "max_turns", "top_k", "divergence"}
 ACTING_KEYS = {"deterministic", "max_idle_steps"}
 # Every other key of a task can change what the score of given weights means.
 UNSCORED_KEYS = {"use", "blocks", "stages", "place", "priority", "agents", "optimizer", "balance"}
-UNSCORED_KEYS |= {"balance_version", "revision"}
+UNSCORED_KEYS |= {"balance_version", "split_version", "revision"}
 UNSCORED_KEYS |= {"train", "jitter", "flip", "pretrained", "columns", "space_version"}
 
 
@@ -104,6 +105,13 @@ def comparable_scores(
                 print(f"The run has not started, so {best} is restored.", file=sys.stderr)
             _write(run, earlier)
         raise
+
+
+def changed_inputs(job: Job, run: Path) -> list[str]:
+    """Name what a job would score differently than a run did, as far as the run has recorded it."""
+    before = read_scoring(run).get("inputs", {})
+    now = _inputs_by_task(job).get("inputs", {})
+    return [name for name in now if before.get(name, now[name]) != now[name]]
 
 
 def _with_current_references(scoring: dict[str, Any], job: Job) -> dict[str, Any]:
@@ -194,7 +202,7 @@ def _settings(value: Any, key: str, job: Job) -> Iterator[tuple[str, Any]]:
                 data = DataSource.of(keys.get("test") or keys["train"], job.root)
                 if isinstance(value, DetectionSpec):
                     data = DataSource.of(value.test_annotations or value.annotations, data.path)
-                yield "the test data", _content(data)
+                yield TEST_DATA, _content(data)
         for name in sorted(dict(value).keys() - skipped):
             yield from _settings(dict(value)[name], f"{key}.{name}".lstrip("."), job)
     else:
@@ -228,7 +236,7 @@ def score_inputs(spec: LanguageModelSpec, root: Path) -> dict[str, str]:
         files = DataSource.of(spec.validation if has_file else spec.train, root).digest()  # type: ignore[arg-type]
         split = None if has_file else spec.validation
         options = spec.model_dump(include=DATA_KEYS, exclude_defaults=True)
-        inputs["the validation data"] = files, split, options
+        inputs[VALIDATION_DATA] = files, split, options
     if spec.objective:
         loss = None if spec.grpo else spec.objective.loss  # GRPO is not scored by its loss.
         tools = spec.online.tools if spec.online else ()

@@ -32,6 +32,7 @@ from coterie.launch.split.split_choice import is_split
 from coterie.launch.start.caller_requests import CallerRequests, callers_functions, check_offered
 from coterie.launch.start.changed_scores import comparable_scores
 from coterie.launch.start.coordinator_supervisor import supervise_run
+from coterie.launch.start.earlier_split import earlier_split, recording_split
 from coterie.launch.start.early_imports import fork_server_for, stop_fork_server, stop_split_standby
 from coterie.launch.start.script_mode import pin_script_mode
 from coterie.launch.start.stretched_schedule import with_stretched_schedule
@@ -89,12 +90,15 @@ def launch(
     job, resume_point, has_shards = check_launch(job, resume)
     if resume_point and not setups:
         job = with_stretched_schedule(job, resume_point.checkpoint_folder)
+    origin = resume_point.checkpoint_folder.absolute().parent.parent if resume_point else None
+    split = earlier_split(job, origin, is_resumed=True)
     requests = CallerRequests() if callers_functions(job) else None
     setups = setups and with_space_versions(setups, job)
     with (
         _with_variables(_ray_variables(job)),
         open_run_folder(job, runs, resume, reserved) as run_folder,
         using_backup_models(run_folder),
+        recording_split(job, run_folder, split),
         comparable_scores(job, run_folder, resume_point, setups),
         closing(TrackerProcesses(run_folder, job.track)) as trackers,
     ):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,6 +28,7 @@ from coterie.llm.training_data.chats import Chat
 from coterie.llm.training_data.choose_options import choose_options
 from coterie.llm.training_data.image_examples import ExampleTokens
 from coterie.llm.training_data.record_parser import note_fields, note_places
+from coterie.llm.training_data.validation_split import inputs_of
 
 Parsed = tuple[Chat, Chat, list[str]]
 
@@ -100,7 +102,8 @@ def load_pairs(
     template = template.with_variables(chosen)
     tokenizing = _Tokenizing(reader, template, Endings(template, stop_ids), max_length)
     parts = ([p for each in files for p in tokenizing.pairs(*each)] for files in (train, held_out))
-    train_pairs, validation = reader.split(next(parts), next(parts), lambda pair: pair.prompt)
+    sides = reader.split(next(parts), next(parts), itemgetter(0), lambda each: each[1].prompt)
+    train_pairs, validation = ([pair for _, pair in side] for side in sides)
     choice = describe_choice(chosen)
     return Pairs(train_pairs, validation, reader.notes, dict(template.variables), choice)
 
@@ -118,8 +121,8 @@ class _Tokenizing:
     endings: Endings
     max_length: int
 
-    def pairs(self, file: DataFile, parsed: Sequence[Parsed]) -> list[Pair]:
-        """Return the pairs whose responses still differ after truncation."""
+    def pairs(self, file: DataFile, parsed: Sequence[Parsed]) -> list[tuple[bytes, Pair]]:
+        """Return the pairs whose responses still differ after truncation, each after its inputs."""
         sides = [
             (replace(a, place=f"{a.place} (chosen)"), replace(b, place=f"{b.place} (rejected)"))
             for a, b, _ in parsed
@@ -133,7 +136,7 @@ class _Tokenizing:
             pair = self._continuations(*both) if chosen.text else pair
             first, second = ([each["input_ids"].tobytes() for each in side] for side in pair)
             if first and second and first != second:
-                pairs.append(pair)
+                pairs.append((inputs_of(chosen.messages) if chosen.messages else pair.prompt, pair))
             else:
                 skipped.append(chosen.place)
         text = (

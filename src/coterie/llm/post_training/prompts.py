@@ -43,6 +43,7 @@ from coterie.llm.training_data.choose_options import choose_options
 from coterie.llm.training_data.image_records import IMAGE_FIELDS
 from coterie.llm.training_data.record_parser import note_fields, note_places
 from coterie.llm.training_data.template_fields import TemplateFields
+from coterie.llm.training_data.validation_split import inputs_of
 
 TABLE_SUFFIXES = (".csv", ".tsv", ".xlsx")
 # Codes such as 007, and those too long for 64 bits, stay texts.
@@ -60,6 +61,7 @@ class Prompt:
     columns: dict[str, Any]
     answer: Any = None  # for the built-in rewards
     answer_field: str = ""
+    inputs: bytes = b""  # by which the split knows it
 
     @property
     def text(self) -> str:
@@ -114,7 +116,7 @@ def load_prompts(
     description = _account_for_fields(reader, parse.unused, [*train, *held_out])
     reader.notes += [*parse.notes(), *_note_limits(spec, [*train, *held_out], max_length)]
     reader.notes += _note_thinking(spec, tokenizer) if parse.has_chats else []
-    train, validation = reader.split(train, held_out, key=lambda prompt: prompt.tokens)
+    train, validation = reader.split(train, held_out, lambda p: p.inputs, lambda p: p.tokens)
     return Prompts(train, validation, reader.notes, spec.template_options, description)
 
 
@@ -261,8 +263,9 @@ class _Parser:
             self._has_texts |= not each.chat.messages
             self._has_own_tools |= bool(each.chat.tools)
             tokens, written = self._tokens(each.chat), self._written(each)
+            inputs = inputs_of(each.chat.messages or each.chat.text)
             prompts.append(
-                Prompt(place, tokens, written, {**columns}, each.answer, each.answer_field)
+                Prompt(place, tokens, written, {**columns}, each.answer, each.answer_field, inputs)
             )
         return prompts
 

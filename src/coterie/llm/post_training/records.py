@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import compress
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -13,6 +14,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.support import unsupported
 from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import DataSource, files_of, reading
+from coterie.data.samples.held_out import Samples, note_left_out, unseen
 from coterie.errors import JobError
 from coterie.llm.chat.chat_template import NO_VISION
 from coterie.llm.training_data.chat_forms import field_name, is_filled
@@ -21,7 +23,7 @@ from coterie.llm.training_data.chat_messages import fields_of
 from coterie.llm.training_data.chat_records import Forms
 from coterie.llm.training_data.image_records import IMAGE_FIELDS
 from coterie.llm.training_data.record_parser import RecordParser, note_places, parse_file
-from coterie.llm.training_data.validation_split import held_out_records
+from coterie.llm.training_data.validation_split import held_out_records, split_records
 
 Item = TypeVar("Item")
 Parse = Callable[[str, Any, ChatOptions], Item]  # gets a record and its place
@@ -119,25 +121,35 @@ class RecordReader(Generic[Item]):
         return given if isinstance(given := self.spec.validation, str | list) else None
 
     def split(
-        self, train: list[Any], held_out: list[Any], key: Callable[[Any], Hashable]
+        self,
+        train: list[Any],
+        held_out: list[Any],
+        inputs: Callable[[Any], bytes],
+        tokens: Callable[[Any], Hashable],
     ) -> tuple[list[Any], list[Any]]:
-        """Return the items for training and validation. Those with equal keys stay together."""
+        """Return the items for training and validation. Those with equal prompts stay together.
+
+        `inputs` returns an item's prompt as it is written, and `tokens` as the model reads it.
+        """
         if self.evaluated and held_out:
             return [], held_out
         if not train or (self.validation_files and not held_out):
             raise JobError(" ".join(["No record is left to train or evaluate on.", *self.notes]))
-        keys = [*map(key, train)]
+        samples = Samples.of(map(inputs, train))
         fraction = self.spec.validation
         if isinstance(fraction, str | list):
-            if num := sum(map({*keys}.__contains__, map(key, held_out))):
+            is_scored = unseen(samples, Samples.of(map(inputs, held_out)))
+            is_scored |= not self.spec.splits_by_content
+            self.notes += note_left_out(is_scored, "prompts")
+            held_out = [*compress(held_out, is_scored)]
+            if num := sum(map({*map(tokens, train)}.__contains__, map(tokens, held_out))):
                 self.notes.append(
                     f"{num:,} of {len(held_out):,} validation prompts are also trained on, so the "
                     "evaluation is too optimistic. Remove them from one of the files."
                 )
             return train, held_out
-        if fraction == 0 or len({*keys}) == 1:
+        former_keys = None if self.spec.splits_by_content else [*map(tokens, train)]
+        if not (is_held := split_records(samples, fraction, former_keys)).any():
             self.notes.append("Nothing is held out, so the evaluation uses training data.")
             return train, [train[n] for n in sorted(held_out_records(range(len(train)), None))]
-        chosen = held_out_records(keys, fraction)
-        kept = [item for number, item in enumerate(train) if number not in chosen]
-        return kept, [train[number] for number in sorted(chosen)]
+        return [*compress(train, ~is_held)], [*compress(train, is_held)]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import date
 from functools import cached_property, partial
-from itertools import pairwise
+from itertools import compress, groupby, pairwise
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict
 
@@ -23,6 +23,8 @@ from coterie.data.files.sources import Data, DataSource, files_of, reading
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import add_processor_template, stop_token_ids
 from coterie.data.progress import progress
+from coterie.data.samples.held_out import Samples, note_left_out, unseen
+from coterie.data.samples.split import find_groups
 from coterie.errors import JobError
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate, check_messages
 from coterie.llm.chat.escaped_text import without_breaks
@@ -37,9 +39,15 @@ from coterie.llm.training_data.choose_options import choose_options, sample_resp
 from coterie.llm.training_data.former_rendering import FormerTurns
 from coterie.llm.training_data.image_examples import file_stamps
 from coterie.llm.training_data.token_cache import Arrays, cached_arrays
-from coterie.llm.training_data.validation_split import held_out_records, scored_records
+from coterie.llm.training_data.validation_split import (
+    identify,
+    inputs_of,
+    scored_records,
+    split_records,
+)
 
 IGNORED = -100  # the label of a token that is not trained on
+TRAINED, HELD_OUT, LEFT_OUT = range(3)  # the sides of a split
 
 
 class Example(TypedDict):
@@ -125,7 +133,9 @@ def load_examples(
     reader = ChatReader(files, tokenizer, max_length, _dated(options, tokenizer), stop_ids, given)
     settings = [max_length, num_train_files, fraction, asdict(reader.options), sorted(stop_ids)]
     compute = partial(reader.split, num_train_files, fraction)
-    cached = partial(cached_arrays, files, tokenizer, is_current=reader.has_same_images)
+    cached = partial(
+        cached_arrays, files, tokenizer, is_current=partial(reader.is_current, fraction)
+    )
     arrays = cached([*settings, sorted(given.items())], compute)
     about = _decoded(arrays["about"])
     examples = _examples(arrays)
@@ -286,10 +296,21 @@ class ChatReader:
     def split(self, num_train_files: int, fraction: float | None) -> Arrays:
         """Read all files, and return the training examples followed by the held-out ones."""
         train = self.read(range(num_train_files), is_training=True)
-        if held_out := self.read(range(num_train_files, len(self.files))):
+        given = self.read(range(num_train_files, len(self.files)))
+        records = [*train, *given]
+        identities = self._identities(records, len(train))
+        sides = self._sides(identities, fraction)
+        train, held_out = ([*compress(records, sides == side)] for side in (TRAINED, HELD_OUT))
+        if given:
+            left_out = note_left_out(sides[len(train) :] == HELD_OUT, "records")
+            self.notes += [(None, note) for note in left_out]
             self._report_overlap(train, held_out, "Remove them from one of the files.")
-        else:
-            train, held_out = self._hold_out(train, fraction)
+        elif not held_out:
+            note = "Nothing is held out, so the test loss is measured on training data."
+            self.notes.append((None, note))
+            held_out = [train[n] for n in scored_records(len(train))]
+        elif self.options.data_version == 1:
+            self._report_overlap(train, held_out, "Set `task.data_version` to 4 in a new run.")
         sample, (tokens, *_) = held_out[0]
         if not sample.messages:
             text = self.tokenizer.decode(tokens.ids, skip_special_tokens=True)
@@ -303,32 +324,40 @@ class ChatReader:
             "template_options": self.template_options,
         }
         arrays = {**_joined([*train, *held_out]), "about": _encoded(about)}
+        arrays |= {**identities, "sides": sides}
         return {**arrays, "image_files": _encoded(self._image_files(arrays))}
 
-    def has_same_images(self, arrays: Arrays) -> bool:
-        """Check that cached examples were made from the images that the files now name."""
-        return bool(_decoded(arrays["image_files"]) == self._image_files(arrays))
+    def is_current(self, fraction: float | None, arrays: Arrays) -> bool:
+        """Check that cached examples have the images that the files name, and this run's split."""
+        if _decoded(arrays["image_files"]) != self._image_files(arrays):
+            return False
+        return np.array_equal(arrays["sides"], self._sides(arrays, fraction))
 
     def _image_files(self, arrays: Arrays) -> list[Any]:
         stamps = file_stamps([*_decoded(arrays["images"]).values()], self.options.vision)
         return stamps and [[str(file.path.absolute().parent) for file in self.files], stamps]
 
-    def _hold_out(
-        self, records: list[Record], fraction: float | None
-    ) -> tuple[list[Record], list[Record]]:
-        positions = range(len(records))
-        is_grouped = self.options.data_version > 1
-        keys: Sequence[Hashable] = [*map(_key, records)] if is_grouped else positions
-        if fraction == 0 or len(set(keys)) == 1:
-            note = "Nothing is held out, so the test loss is measured on training data."
-            self.notes.append((None, note))
-            return records, [records[n] for n in scored_records(len(records))]
-        chosen = held_out_records(keys, fraction)
-        train = [record for n, record in enumerate(records) if n not in chosen]
-        held_out = [records[n] for n in sorted(chosen)]
-        if not is_grouped:
-            self._report_overlap(train, held_out, "Set `task.data_version` to 4 in a new run.")
-        return train, held_out
+    def _sides(self, identities: Arrays, fraction: float | None) -> NDArray[np.int8]:
+        """Return whether each record is trained on, held out or left out, and record the split."""
+        keys_S, groups_S, num = (identities[name] for name in ("keys", "groups", "num_records"))
+        samples = Samples(keys_S[:num], groups_S[:num])
+        if num < len(keys_S):
+            is_scored = unseen(samples, Samples(keys_S[num:], groups_S[num:]))
+            is_scored |= not self.options.splits_by_content
+            sides = np.where(is_scored, HELD_OUT, LEFT_OUT)
+            return np.concatenate([np.full(num, TRAINED), sides]).astype(np.int8)
+        former_keys = None if self.options.splits_by_content else identities["former"].tolist()
+        is_held = split_records(samples, fraction, former_keys)
+        return np.where(is_held, HELD_OUT, TRAINED).astype(np.int8)
+
+    def _identities(self, records: Sequence[Record], num_train: int) -> Arrays:
+        """Return all that the split needs, so that a cached one is checked without the files."""
+        samples = identify(*zip(*_contents(records), strict=True))
+        former = np.arange(num_train)
+        if self.options.data_version > 1 and not self.options.splits_by_content:
+            former = find_groups(map(_key, records[:num_train]))
+        keys = {"keys": samples.keys_S, "groups": samples.groups_S}
+        return {**keys, "former": former, "num_records": np.array(num_train)}
 
     def _report_overlap(self, train: list[Record], held_out: list[Record], remedy: str) -> None:
         known = set(map(_key, train))
@@ -338,6 +367,19 @@ class ChatReader:
                 f"loss is too low. {remedy}"
             )
             self.notes.append((None, note))
+
+
+def _contents(records: Sequence[Record]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the inputs and the outputs of each record. All pieces of a text have it as inputs."""
+    for _, pieces in groupby(records, lambda record: id(record[0])):
+        inputs = b""
+        for chat, examples in pieces:
+            if not inputs:
+                images = "".join(each.prompt.digest for each in examples[-1:] if each.prompt)
+                inputs = inputs_of(chat.messages or chat.text) + images.encode()
+            responses = [(each["content"], each.get("tool_calls")) for each in chat.messages]
+            written = json.dumps(responses, default=str).encode()
+            yield inputs, written if chat.messages else examples[0].ids.tobytes()
 
 
 def _key(record: Record) -> bytes:

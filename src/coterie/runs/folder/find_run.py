@@ -22,7 +22,8 @@ OWN_FILES = re.compile(
     r"|\.in-use|(agent-\d+|coordinator|hub|spare|data-source)\.log(\.1)?|best(-.+)?\.safetensors"
     r"|[\w-]+\.guest\.key|([\w-]+\.)?privacy\.json|machines\.json|\.server\.json"
     r"|final\.safetensors|tracker-\w+\.(json|partial|log(\.1)?)|events\.out\.tfevents\..+"
-    r"|(terms|scoring|parent)\.json|invited|\.backup|\.queued|\.save|\.stop|events\.index(\.[0-9a-f]{8})?"
+    r"|(terms|scoring|parent)\.json|invited|\.backup|\.queued|\.save|\.stop"
+    r"|events\.index(\.[0-9a-f]{8})?|split\.hashes"
     r"|opposite-best(-.+)?\.(safetensors|json)|\..+\.[0-9a-f]{8}\.partial"
 )
 

@@ -29,7 +29,8 @@ FINETUNE_KEYS = (
 COPIED_KEYS = (*TRAINING_KEYS, "root", "script.path", "federation", "knowledge")
 # A run fills these in.
 PINNED_KEYS = re.compile(
-    r"[._]revision\.$|\.(template_date|(space|data|model|balance)_version)\.$|^task\.lora\.targets\."
+    r"[._]revision\.$|\.(template_date|(space|data|model|balance|split)_version)\.$"
+    r"|^task\.lora\.targets\."
 )
 ALL_KEYS = (*TRAINING_KEYS, "until", "strategy", "federation", "knowledge")
 

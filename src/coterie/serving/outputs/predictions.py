@@ -14,6 +14,7 @@ from coterie.config.fields import CallableRef
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
 from coterie.data.files.sources import DataSource
+from coterie.data.samples.split_record import SPLIT_FILE, SplitRecord, following
 from coterie.errors import JobError
 from coterie.llm.chat.image_inputs import process_images
 from coterie.llm.generation.request import Request
@@ -81,6 +82,14 @@ def predict_test_samples(
 ) -> Iterator[Prediction]:
     """Yield predictions for the first samples of a run's test data, with targets."""
     source = Source.find(run, runs)
+    with following(SplitRecord.read(source.path / SPLIT_FILE) if source.is_run else None):
+        predictions = [*_predict_test_samples(model, source, run, has_probabilities)]
+    yield from predictions
+
+
+def _predict_test_samples(
+    model: OpenedModel, source: Source, run: str, has_probabilities: bool
+) -> Iterator[Prediction]:
     no_samples = JobError(
         f"No input file was given, and {run} has no test data to use instead. Name a file with "
         "samples."

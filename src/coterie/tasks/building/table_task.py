@@ -27,6 +27,7 @@ from coterie.data.features.table_encoding import (
 from coterie.data.features.table_split import LabelledRows, Split
 from coterie.data.features.text_tokens import pretrained_tokenizer
 from coterie.data.files.sources import Data, DataSource
+from coterie.data.samples.held_out import note_left_out
 from coterie.data.samples.sample_files import reading, warn
 from coterie.data.series.history import History
 from coterie.data.series.lags import num_lag_features
@@ -227,10 +228,13 @@ def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorData
             return forecast_datasets(history)
     if spec.test is None:
         return _read_and_split(path, spec, root)
-    train = read_dataset(path, spec, root=root)
-    if spec.test == spec.train:
-        return train, train
-    return train, read_dataset(source(spec.test), spec, is_training=False, root=root)
+    train, trained = _read_labelled(path, spec, root)
+    test, tested = train, trained
+    if spec.test != spec.train:
+        test, tested = _read_labelled(source(spec.test), spec, root, is_training=False)
+    is_scored = trained.scored(tested, _split_of(spec, trained))
+    warn(source(spec.test), note_left_out(is_scored, "rows"))
+    return train, test if is_scored.all() else _named(spec, *test[torch.from_numpy(is_scored)])
 
 
 @contextmanager
@@ -245,17 +249,30 @@ def reading_history(path: Data, spec: TableSpec) -> Iterator[History]:
 
 
 def _read_and_split(path: Data, spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:
+    rows, labelled = _read_labelled(path, spec, root)
+    with reading(path):
+        is_test = torch.from_numpy(labelled.held_out(_split_of(spec, labelled)))
+    del labelled  # The cells would add to the peak memory while the rows are copied.
+    return _named(spec, *rows[~is_test]), _named(spec, *rows[is_test])
+
+
+def _read_labelled(
+    path: Data, spec: TableSpec, root: str, is_training: bool = True
+) -> tuple[TensorDataset, LabelledRows]:
     with reading(path):
         table = _read_table(path, spec, spec.split_column)
-    rows = _encode(path, table, spec, root)
-    split = Split(spec.split, spec.split_column, spec.split_date_order, spec.holdout)
+    rows = _encode(path, table, spec, root, is_training, is_new_data=not is_training)
     with reading(path):
-        labelled = LabelledRows(
-            table, spec.column_names, labelled_rows(table, spec), rows.tensors[1].numpy()
-        )
-        is_test = torch.from_numpy(labelled.held_out(split))
-    del table, labelled  # The cells would add to the peak memory while the rows are copied.
-    return _named(spec, *rows[~is_test]), _named(spec, *rows[is_test])
+        targets_S = rows.tensors[1].numpy()
+        return rows, LabelledRows(table, spec.column_names, labelled_rows(table, spec), targets_S)
+
+
+def _split_of(spec: TableSpec, labelled: LabelledRows) -> Split:
+    """Return the job's split. A random one keeps duplicates together if they are copies."""
+    keys = spec.split_column, spec.split_date_order, spec.holdout, spec.split_version
+    if spec.split == "random" and spec.splits_by_content:
+        return labelled.fit_split(Split("distinct", *keys), spec.has_text)
+    return Split(spec.split, *keys)
 
 
 def _read_table(path: Data, spec: TableSpec, extra: str | None = None) -> CsvTable:

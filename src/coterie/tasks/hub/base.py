@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import abc
 import hashlib
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, ClassVar
 
 from torch import Tensor, nn
 
 from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
+from coterie.data.files.sources import DataSource
+from coterie.data.samples.held_out import Samples, note_left_out, unseen
+from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
-from coterie.llm.training_data.validation_split import held_out_records
+from coterie.llm.training_data.validation_split import split_records
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.runs.signature import Signature
 from coterie.runs.verdict import BASE_MODEL
@@ -55,11 +59,21 @@ class HubTraining(abc.ABC):
     @abc.abstractmethod
     def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]: ...
 
-    def hold_out(self, samples: Sequence[Any], keys: Sequence[Hashable]) -> list[list[Any]]:
+    def hold_out(self, samples: Sequence[Any], keys: Sequence[bytes]) -> list[list[Any]]:
         """Return the training and test samples. Those with equal keys stay on one side."""
-        if len(held := held_out_records(keys, self.spec.holdout)) == len(samples):
+        former_keys = None if self.spec.splits_by_content else keys
+        if not (is_held := split_records(Samples.of(keys), self.spec.holdout, former_keys)).any():
             raise JobError(f"{self.spec.train} has too few samples to hold some out. Add more.")
-        return [[s for n, s in enumerate(samples) if (n in held) == side] for side in (False, True)]
+        return [[*itertools.compress(samples, side)] for side in (~is_held, is_held)]
+
+    def scored(
+        self, test: Sequence[Any], keys: Sequence[bytes], train_keys: Sequence[bytes]
+    ) -> list[Any]:
+        """Return the samples of the job's test data, without those that are trained on."""
+        is_scored = unseen(Samples.of(train_keys), Samples.of(keys))
+        is_scored |= not self.spec.splits_by_content
+        warn(DataSource.of(self.spec.test or self.spec.train), note_left_out(is_scored, "samples"))
+        return [*itertools.compress(test, is_scored)]
 
     def build(self) -> nn.Module:
         model: nn.Module = build_hub_model(self.spec, self.root)

@@ -69,6 +69,10 @@ class ProcessImages:
         return DetectionBatch(inputs, boxes, [each.size[::-1] for each in images])
 
 
+def _keys(images: Sequence[Annotated]) -> list[bytes]:
+    return [hashlib.sha256(path.read_bytes()).digest() for path, _ in images]
+
+
 class ObjectDetection(HubTraining):
     """Trains a detector with its built-in loss, which each agent averages over its own images."""
 
@@ -85,12 +89,12 @@ class ObjectDetection(HubTraining):
         spec = self.spec
         train = self._read(spec.train, spec.annotations)
         if spec.test_annotations:
-            sides = [train, self._read(spec.test or spec.train, spec.test_annotations)]
+            test = self._read(spec.test or spec.train, spec.test_annotations)
+            sides = [train, self.scored(test, _keys(test), _keys(train))]
         elif spec.test:
             raise JobError("`task.test` needs `task.test_annotations`. Name its JSON file.")
         else:
-            contents = [hashlib.sha256(path.read_bytes()).digest() for path, _ in train]
-            sides = self.hold_out(train, contents)
+            sides = self.hold_out(train, _keys(train))
         for noun, side in zip(("training", "test"), sides, strict=True):
             if not any(boxes for _, boxes in side):
                 raise JobError(f"No {noun} image has a box. Add some, or change --validation.")

@@ -51,12 +51,13 @@ class Seq2Seq(HubTraining):
         train = self._read(self.spec.train)
         if self.spec.test:
             test = self._read(self.spec.test)
+            test = self.scored(test, _keys(test), _keys(train))
             seen = {tuple(text) for text, _ in train}
             if num := sum(tuple(text) in seen for text, _ in test):
                 note = f"{num:,} of its texts are also trained on, so the test loss is too low."
                 warn(DataSource.of(self.spec.test), [note])
         else:
-            train, test = self.hold_out(train, [tuple(text) for text, _ in train])
+            train, test = self.hold_out(train, _keys(train))
         test.sort(key=_length)
         costs = [*map(_length, train)] if len(train) <= MAX_COSTS else []
         return LoadedData([train, test], {"digests": [digest(train), digest(test)], "costs": costs})
@@ -165,6 +166,10 @@ def pair_losses(
             with skipping_padding(model, mask, labels != IGNORED):
                 outputs = model(tokens, attention_mask=mask.long(), labels=labels, use_cache=False)
             yield outputs.loss * (_num_labels(part) / total)
+
+
+def _keys(pairs: Sequence[Pair]) -> list[bytes]:
+    return [b" ".join(b"%d" % token for token in text) for text, _ in pairs]
 
 
 def _length(pair: Pair) -> int:
