@@ -311,9 +311,9 @@ class Job(JobSection):
     """Whether to allow only strategies that equal training on one machine. `auto` then chooses
     neither local steps nor compression."""
     loss_reduction: Literal["auto", "mean", "sum", "other"] = "auto"
-    """Declares that a script's loss is a `mean` or a `sum` over independent samples, so that agents
-    may cut its micro-batches. With `other`, they keep them whole. With `auto`, they check the
-    loss."""
+    """Declares that a script's loss is a `mean` or a `sum` over independent samples, so that its
+    loop may receive only its agent's samples. With `auto`, the loop sees whole batches. With
+    `other`, its model does too."""
     deterministic: Flag = False
     """Whether the job must give bitwise the same result every time. Agents then need a strategy
     other than `auto`."""

@@ -204,6 +204,56 @@ def test_under_local_steps_every_loop_sees_each_batch_whole():
     assert (a[1], b[1]) == (5, 3)
 
 
+def test_all_agents_skip_a_step_in_which_one_of_them_overflows():
+    def run(me):
+        model, optimizer = initialised(Net())
+        model.float().layers[0].register_full_backward_pre_hook(overflow_of_large_parts)
+        scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+        loader = DataLoader(TensorDataset(X.float(), Y), 8)
+        model, optimizer, loader = me.prepare(model, optimizer, loader)
+        scales = []
+        for x, y in loader:
+            overflows[0] = len(scales) == 1
+            scaler.scale(classify(model, x, y)[0]).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+            scales.append(scaler.get_scale())
+        return {**model.state_dict(), "scales": scales}, None
+
+    def overflow_of_large_parts(layer, gradients):
+        return (gradients[0] * torch.inf,) if overflows[0] and len(gradients[0]) > 3 else None
+
+    overflows = [False]
+    (a, _) = assert_as_alone(run, {"a": 5, "b": 3}, [None, None])
+    assert a.result[0]["scales"] == [4.0, 2.0, 2.0, 2.0]
+
+
+def test_a_prefetching_loop_takes_no_extra_step_when_its_calls_begin_to_be_divided():
+    def run(me):
+        model, optimizer = initialised(Net())
+        model, optimizer, loader = me.prepare(model, optimizer, DataLoader(TensorDataset(X, Y), 8))
+        losses, batches = [], iter(loader)
+        batch = next(batches)
+        while batch is not None:
+            loss, _ = classify(model, *batch)
+            batch = next(batches, None)
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            losses.append(loss.item())
+        return {**model.state_dict(), "losses": losses}, None
+
+    def whole_at_first(version, first, stop, shares):
+        opening, *blocks = steps(version, first, stop, shares)
+        whole = {"keeps_whole": True, "shares": {"a": 8, "b": 0}}
+        return [opening, *(each.model_copy(update=whole) for each in blocks[:2]), *blocks[2:]]
+
+    for agent in together(run, {"a": 5, "b": 3}, whole_at_first):
+        assert_close(agent.result[0], run(SingleAgent())[0])
+        assert not agent.warnings
+
+
 class Mixup(Net):
     def forward(self, x):
         return self.layers(x + x[torch.randperm(len(x))] if self.training else x)

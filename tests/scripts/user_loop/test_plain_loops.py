@@ -1,6 +1,7 @@
 """Loops as people write them give the weights of plain PyTorch on unequal agents."""
 
 import warnings
+from contextlib import nullcontext
 from functools import partial
 from itertools import chain, islice, pairwise
 
@@ -182,12 +183,10 @@ def test_fetching_two_batches_ahead_is_refused():
         run_agents(training(two_ahead), changing_shares())
 
 
-def test_fetching_two_batches_ahead_is_reported_if_the_script_copies_them():
+def test_fetching_two_batches_ahead_is_refused_if_the_script_copies_them():
     train = training(partial(two_ahead, convert=torch.clone))
-    (agent,) = run_agents(
-        train, {"a": [group(1, "a"), *blocks(1, 0, 4, ONLY_A), STOP]}, exact=False
-    )
-    assert "fetched 3 batches" in agent.warnings[0]
+    with pytest.raises(JobError, match="fetched 3 batches"):
+        run_agents(train, {"a": [group(1, "a"), *blocks(1, 0, 4, ONLY_A), STOP]}, exact=False)
 
 
 def one_backward(losses, step, loader, num):
@@ -228,7 +227,7 @@ def test_batches_of_equal_size_need_no_backward_pass_of_their_own(loop, num, sha
 )
 def test_an_exact_run_does_not_guess_which_batches_a_loss_covers(loop, num):
     orders = {"a": [group(1, "a"), *blocks(1, 0, 4, ONLY_A), STOP]}
-    with pytest.raises(JobError, match="Coterie assumes"):
+    with pytest.raises(JobError, match="Coterie (assumes|cannot tell)"):
         run_agents(training(loop, accumulate=num), orders)
 
 
@@ -358,7 +357,7 @@ def test_an_unused_parameter_is_stepped_if_the_script_keeps_its_gradient(options
 
 
 @pytest.mark.parametrize(
-    ("options", "num_steps_used", "is_warned"),
+    ("options", "num_steps_used", "is_refused"),
     [
         ({"momentum": 0.9}, 1, True),
         ({"weight_decay": 0.5}, 1, True),
@@ -366,7 +365,9 @@ def test_an_unused_parameter_is_stepped_if_the_script_keeps_its_gradient(options
         ({"momentum": 0.9}, 4, False),
     ],
 )
-def test_zeroing_by_hand_is_reported_if_it_changes_the_result(options, num_steps_used, is_warned):
+def test_zeroing_by_hand_is_refused_if_it_may_change_the_result(
+    options, num_steps_used, is_refused
+):
     def train(me):
         model = nn.ParameterList(torch.ones(X.shape[1:]) for _ in range(3))
         optimizer = torch.optim.SGD(model.parameters(), 0.1, **options)
@@ -380,8 +381,9 @@ def test_zeroing_by_hand_is_reported_if_it_changes_the_result(options, num_steps
                     if parameter.grad is not None:
                         parameter.grad.zero_()
 
-    first, _ = run_agents(train, changing_shares())
-    assert ["left a parameter unused" in text for text in first.warnings] == [True] * is_warned
+    refusal = pytest.raises(JobError, match="left a parameter unused")
+    with refusal if is_refused else nullcontext():
+        run_agents(train, changing_shares())
 
 
 @pytest.mark.parametrize("owner", ["model", "optimizers", "turns", "first optimizer"])
@@ -435,14 +437,14 @@ def test_a_second_loop_over_epochs_counts_from_zero(num_first, orders):
 
 
 @pytest.mark.parametrize(
-    ("orders", "stable_shares", "is_warned"),
+    ("orders", "stable_shares", "is_refused"),
     [
         (failure_and_newcomer, True, True),
         (failure_and_newcomer, False, False),
         (changing_shares, True, False),
     ],
 )
-def test_stable_rows_that_move_to_another_agent_are_reported(orders, stable_shares, is_warned):
+def test_stable_rows_that_move_to_another_agent_are_reported(orders, stable_shares, is_refused):
     def loop(losses, step, loader, num):
         for _ in range(2):
             for x in loader:
@@ -450,4 +452,4 @@ def test_stable_rows_that_move_to_another_agent_are_reported(orders, stable_shar
                 step()
 
     first, *_ = run_agents(training(loop, stable_shares=stable_shares), orders())
-    assert ("have moved between agents" in str(first.warnings)) == is_warned
+    assert ("have moved between agents" in str(first.warnings)) == is_refused

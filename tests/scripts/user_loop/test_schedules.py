@@ -23,6 +23,7 @@ from coterie.scripts.user_loop.steps.schedules import (
     SharedSchedules,
     find_schedulers,
 )
+from coterie.training.user_loop import RoundPlan
 
 
 def looped() -> tuple[ScriptLoop, torch.optim.Optimizer]:
@@ -80,6 +81,17 @@ def test_a_schedule_stays_at_its_end() -> None:
         schedule.step()
         schedule.step_by_script()
     assert rates[3:] == [pytest.approx(1.0 / 25 / 1e4)] * 6
+
+
+def test_a_schedule_of_equal_steps_ends_where_it_does_under_plain_python() -> None:
+    loop, optimizer = looped()
+    loop.round_plan = RoundPlan("a", {})
+    schedule = SharedScheduler(OneCycleLR(optimizer, 1.0, total_steps=4), loop)
+    loop.is_in_epoch = True
+    for _ in range(4):
+        schedule.step()
+        schedule.step_by_script()
+    assert schedule.inner.last_epoch == 4
 
 
 def test_a_plateau_is_that_of_the_first_agent_s_losses() -> None:

@@ -31,9 +31,6 @@ DEVICES_WARNING = (
     "the DataLoader's batch size is the global one. With --script-mode real-ranks, each device has "
     "its own batch, as under torchrun."
 )
-SYNC_NORM_PROBLEM = (
-    "With sync_batchnorm=True, BatchNorm still uses only the samples of each agent under Lightning."
-)
 STOP_WARNING = (
     "The script sets `trainer.should_stop` at {place}, where the agents do not agree on it, so "
     "some of them may train on. Set it directly in a method of the LightningModule or a callback."
@@ -92,8 +89,6 @@ def _for_one_device(package: Any, me: GroupAgent, options: dict[str, Any]) -> di
     is_single = len(devices) == 1 if isinstance(devices, list) else devices in ("auto", "1", 1)
     if not is_single or options.get("num_nodes", 1) > 1:
         me.warn(DEVICES_WARNING)
-    if options.get("sync_batchnorm"):
-        me.report_inexact(SYNC_NORM_PROBLEM)
     environments = sys.modules[package.plugins.ClusterEnvironment.__module__.rpartition(".")[0]]
     given = options.get("plugins") or []
     plugins = given if isinstance(given, list | tuple) else [given]

@@ -311,7 +311,7 @@ class SharedSteps:
             if self.is_open:
                 stack.enter_context(self.check.watching(self.loop.edits, False))
             if self.is_open and self.check.calls is not None:
-                stack.enter_context(self.check.calls.backward(loss))
+                stack.enter_context(self.check.calls.backward(loss, self.divides_calls))
             yield
 
     # -- timed rounds -----------------------------------------------------------------------------

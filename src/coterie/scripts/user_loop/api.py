@@ -127,7 +127,7 @@ class ScriptAgent(ABC):
         """Concatenate a tensor over the agents, for a loss that needs the whole batch.
 
         Gradients flow back to every agent. All agents must make the same calls in a training step.
-        During evaluation, and in a script that runs alone, the tensor is returned unchanged.
+        During evaluation, and in a loop that sees whole batches, the tensor is returned unchanged.
 
         Args:
             tensor: A tensor whose first dimension runs over this agent's part of the batch.
@@ -136,7 +136,7 @@ class ScriptAgent(ABC):
             The rows of all agents, in the same order on every agent and in every call of a step.
 
         Raises:
-            JobError: If the run's strategy may take local steps. Use `--exact`.
+            JobError: If the reduction is declared and the run may take local steps. Use `--exact`.
         """
         return tensor
 
@@ -183,12 +183,13 @@ class ScriptAgent(ABC):
             things: The models, their optimizers, the training loader and any schedulers.
             accumulate: The number of batches that make one optimizer step.
             reduction: Declares that the loss is a "mean" or a "sum" over independent samples, so
-                that agents may cut its batches. With "other", they keep them whole. By default,
-                they check the loss.
+                that the loop may receive only this agent's samples. By default, the loop sees
+                whole batches. With "other", the model does too.
             check_data: Whether agents compare a few samples to check that they have the same data.
-            stable_shares: Whether each agent keeps the same rows of every batch, for a loop that
-                carries state between batches. The default is True for a model with recurrent
-                layers and a loader without `shuffle=True`.
+            stable_shares: Whether the loop receives only this agent's rows, and the same ones of
+                every batch, so that it can carry their state between batches. With a declared
+                reduction, the default is True for a model with recurrent layers and a loader
+                without `shuffle=True`.
 
         Returns:
             The objects that the script uses in place of `things`, in the same order.

@@ -29,6 +29,7 @@ from coterie.config.trackers import tracker_names
 from coterie.errors import CoterieError, JobError, TrainingError, quoted
 from coterie.machine.compute.torch_device import fork_random_state, is_machine_error
 from coterie.machine.limits.cpu_quota import make_cores_reader
+from coterie.planner import exact
 from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.scripts.interruption import Interruption
 from coterie.scripts.user_loop.api import ScriptAgent, T
@@ -634,11 +635,13 @@ class GroupAgent(ScriptAgent):
         reduction = reduction if job.loss_reduction == "auto" else job.loss_reduction
         if self.is_alone and reduction == "auto":
             reduction = "other"  # there is nothing to find out
-        if self.is_alone:
-            return CheckSettings(reduction, job.exact, job.deterministic, tell, lambda text: None)
+        warn = (lambda text: None) if self.is_alone else self.warn
         named = None if job.strategy == "auto" else parse(job.strategy)
-        is_exact = job.exact or named is None or named.has_common_steps
-        settings = CheckSettings(reduction, is_exact, job.deterministic, tell, self.warn)
+        is_exact = job.exact or (not self.is_alone and (not named or named.has_common_steps))
+        settings = CheckSettings(
+            reduction, is_exact, job.deterministic, tell, warn, must_match=job.exact
+        )
+        has_loop &= not self.is_alone
         if has_loop and reduction in ("auto", "other") and (not named or named.is_in_lockstep):
             return replace(settings, is_exact=True, get_peers=self._peers, seed=job.seed)
         return settings
@@ -647,9 +650,10 @@ class GroupAgent(ScriptAgent):
         return self._collectives.peers() if self._collectives else None
 
     def report_inexact(self, problem: str) -> None:
-        """Warn that the result differs from that of one machine, or refuse it if it must not."""
-        if self._context.job.exact:
-            raise JobError(f"{problem} To accept the difference, run without --exact.")
+        """Refuse a result that differs from that of one machine, unless the user has chosen it."""
+        job = self._context.job
+        if job.strategy == "auto" or exact.is_exact(parse(job.strategy)):
+            raise JobError(problem)
         self.warn(problem)
 
     def check_buffers(self, keeps_whole: bool = False) -> None:

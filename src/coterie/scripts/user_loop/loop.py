@@ -70,9 +70,9 @@ SKIPPED_SHARE_WARNING = (
     "decides this for itself, so the weights may differ from those of one machine. To avoid "
     "overflows, lower the scaler's init_scale and raise its growth_interval, or use bfloat16."
 )
-UNUSED_PARAMETER_WARNING = (
-    "A step has left a parameter unused, and the script does not call `zero_grad`. Momentum and "
-    "weight decay skip that parameter, unlike in plain PyTorch after `grad.zero_()`. Call "
+UNUSED_PARAMETER_ERROR = (
+    "A step has left a parameter unused, and the script does not call `zero_grad`, so Coterie "
+    "cannot tell whether momentum and weight decay should still move it. Call "
     "`optimizer.zero_grad(set_to_none=False)` to keep it moving, or else `optimizer.zero_grad()`."
 )
 NO_STEP_ERROR = (
@@ -130,6 +130,7 @@ class ScriptLoop(StepSupply):
         self.turns: EarlySteps | None = None
         self._kept_ids: set[int] = set()  # of the parameters whose `zero_grad` leaves zeros
         self._calls_zero_grad = False
+        self._is_step_unclear = False  # whether it matters how the script clears its gradients
         self._used_ids: set[int] = set()  # of the parameters that had a gradient in any step
         self._row_holders: tuple[int, set[str]] = -1, set()  # the latest step's epoch and agents
         self._num_dropped = 0  # batches in a row whose gradient the loop discarded
@@ -168,6 +169,10 @@ class ScriptLoop(StepSupply):
     def calls(self) -> DividedCalls | None:
         """The model's calls, if the loop sees whole batches on every agent."""
         return self.loss_check.calls if self.loss_check else None
+
+    @property
+    def _must_match(self) -> bool:
+        return self.loss_check is not None and self.loss_check.settings.must_match
 
     @property
     def first_division(self) -> BatchDivision | None:
@@ -246,8 +251,7 @@ class ScriptLoop(StepSupply):
     def finish_gradient(self) -> None:
         """Apply the clipping that the script requested to the combined gradient."""
         self.edits.forget()
-        if not self._calls_zero_grad and self._skips_moving_parameter():
-            self._warn(UNUSED_PARAMETER_WARNING)
+        self._is_step_unclear = not self._calls_zero_grad and self._skips_moving_parameter()
         for clip in self._clips:
             clip()
         if self.open_step is not None:  # a turn, after which the script clips anew
@@ -414,7 +418,7 @@ class ScriptLoop(StepSupply):
             if self.loss_check is not None and step.weight:
                 stack.enter_context(self.loss_check.watching(self.edits, not step.current.scale))
             if self.calls is not None:
-                stack.enter_context(self.calls.backward(loss))
+                stack.enter_context(self.calls.backward(loss, is_common=True))
             if step.current.scale and not step.is_weight_stated:
                 stack.enter_context(self._scaling_sums(step, loss, reduction))
             if step.batches.is_whole and not step.is_summed and len(step.parts) < self.accumulate:
@@ -495,7 +499,7 @@ class ScriptLoop(StepSupply):
         if self._prefetch is not None or (step.weight and not step.parts[0].scale):
             raise TrainingError(UNMATCHED_ERROR)
         self.pace = Pace.MERGED
-        if not step.merge():
+        if not step.merge() and not step.batches.is_whole:
             self.report_inexact(UNEQUAL_PARTS_PROBLEM)
 
     def _infer_step_divisor(self, step: OpenStep, loss: Tensor) -> None:
@@ -570,7 +574,9 @@ class ScriptLoop(StepSupply):
             if step.num_backward > num_parts or self.pace is Pace.MERGED:
                 self._merge(step)
             elif is_untraced and not (step.num_early_calls or self._prefetch):
-                self.report_inexact(MERGED_WARNING)
+                # Under plain Python, `accumulate` makes the same assumption.
+                report = self.report_inexact if self._must_match else self._warn
+                report(MERGED_WARNING)
                 self._merge(step)
         if not step.is_all_given or (step.has_queued and step.num_backward < num_parts):
             step.num_early_calls += 1
@@ -629,12 +635,15 @@ class ScriptLoop(StepSupply):
         self.has_stepped = True
         self._end_step(loss)
         self._end_script_if_stopped()
+        if self._is_step_unclear:
+            raise JobError(UNUSED_PARAMETER_ERROR)
 
     def _check_left_epoch(self, order: BatchOrder) -> None:
         """Raise JobError if it matters that an iteration continues the epoch of an earlier one."""
-        is_exact = self.loss_check is not None and self.loss_check.settings.is_exact
         # The rest of a shuffled epoch is as random as the start of another one.
-        if self._has_left_epoch and (order.is_sequential or (is_exact and order.has_sampler)):
+        if self._has_left_epoch and (
+            order.is_sequential or (self._must_match and order.has_sampler)
+        ):
             raise JobError(LEFT_EPOCH_ERROR)
 
     def _check_rows(self, step: OpenStep) -> None:
@@ -742,16 +751,19 @@ class ScriptLoop(StepSupply):
                 self._warn(LATE_STEP_WARNING)
             return
         self.num_epochs = max(self.num_epochs, request.data_epoch + 1)
+        number = self._step_number(request)
+        is_same_step = (step.data_epoch, step.batches.number) == (request.data_epoch, number)
+        if fits := is_same_step and self.mirrors and step.batches.is_whole:
+            step = step.with_batches(self._batches_at(step.data_epoch, request.positions, number))
         self.open_step = step
         self._clips = []
         self.seen_loss.clear()
-        self.rewind_buffers((request.data_epoch, self._step_number(request)))
+        self.rewind_buffers((request.data_epoch, number))
         if not request.positions:
             step.parts = tuple(replace(part, scale=0.0) for part in step.parts)
         step.advance()
         self._begin_calls(step)
-        if request.positions and prefetch.plan is not None and self.round_plan is not None:
-            is_same_step = step.batches.number == self._step_number(request)
+        if request.positions and prefetch.plan and self.round_plan and not fits:
             have_all_stayed = prefetch.plan.leases.keys() <= self.round_plan.leases.keys()
             if not (is_same_step and have_all_stayed):
                 self._warn(STALE_WARNING)
@@ -759,7 +771,7 @@ class ScriptLoop(StepSupply):
     # -- the end of a step ------------------------------------------------------------------------
 
     def _skip_step(self) -> None:
-        if self.batch_ratio > 1 and self.loss_check and self.loss_check.settings.is_exact:
+        if self.batch_ratio > 1 and self._must_match and self.calls is None:
             self._warn(SKIPPED_SHARE_WARNING)
         self._num_dropped += 1
         self._end_step(self._dropped_error())

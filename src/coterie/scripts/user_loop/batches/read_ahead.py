@@ -38,10 +38,10 @@ MERGED_WARNING = (
     "assumes that its loss covers all of them. If it only fetches batches early, the result is "
     "wrong. In that case, call optimizer.step() only after the last batch of a step."
 )
-SKIPPED_WARNING = (
-    "The script fetched {num} batches before its first optimizer step, and Coterie assumes that it "
-    "skipped all but the last. If it trains on them later, the result is wrong. In that case, "
-    "fetch at most one batch ahead, and use num_workers to prefetch more."
+SKIPPED_PROBLEM = (
+    "The script has fetched {num} batches before its first optimizer step, and Coterie cannot tell "
+    "whether it trains on all of them. Fetch at most one batch ahead, and use num_workers to "
+    "prefetch more. To skip batches, do not copy the one that you train on."
 )
 STRATEGY_ERROR = (
     "The script fetches the next batch before optimizer.step(), but this run does not know its "

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 from coterie.errors import JobError
 from coterie.scripts.user_loop.batches.drawn_batches import UNTRAINED_ERROR, DrawnSamples
 from coterie.scripts.user_loop.batches.prefetch import BatchFetcher, fetch_batch, pin_if_asked
-from coterie.scripts.user_loop.batches.read_ahead import SKIPPED_WARNING, Pace
+from coterie.scripts.user_loop.batches.read_ahead import SKIPPED_PROBLEM, Pace
 from coterie.scripts.user_loop.loop import ScriptLoop
 from coterie.scripts.user_loop.proxies import LoaderProxy
 from coterie.scripts.user_loop.steps.micro_batches import NUM_FILLER, split_batch
@@ -92,7 +92,7 @@ class SharedLoader(LoaderProxy):
         if num_skipped is not None:  # the script trains after all
             is_untraced = self._loop.pace is Pace.UNKNOWN and self._loop.tracer.lag is None
             if is_untraced and num_skipped >= self._loop.accumulate:
-                self._loop.report_inexact(SKIPPED_WARNING.format(num=num_skipped + 1))
+                self._loop.report_inexact(SKIPPED_PROBLEM.format(num=num_skipped + 1))
             yield from self._train(num_skipped - num_skipped % self._loop.accumulate)
 
     def _train(

@@ -128,6 +128,8 @@ class StepSupply(WorkerRequests):
         place = held.step.data_epoch, held.step.batches.number
         if held.plan is None or place != (data_epoch, plan.last_step):
             return True
+        if self.mirrors and held.step.batches.is_whole:  # It suits any shares.
+            return False
         return not plan.has_agents_of(held.plan, self.num_positions or 0)
 
     @property

@@ -155,13 +155,12 @@ class DividedCalls:
             self._agree(None)
 
     @contextmanager
-    def backward(self, loss: Tensor) -> Iterator[None]:
-        """Check a backward pass of the script, which ends the micro-batch."""
+    def backward(self, loss: Tensor, is_common: bool) -> Iterator[None]:
+        """Check a backward pass, which ends the micro-batch. All agents make a common one."""
         if not self._expects_backward:
             self.refuse(OTHER_GRADIENTS)
         elif self._uses_inner_values(loss):
             self.refuse(INNER_VALUES)
-        peers = self._peers
         self.end()
         self._expects_backward = False
         self._is_in_backward = True
@@ -170,7 +169,7 @@ class DividedCalls:
                 yield
         finally:
             self._is_in_backward = False
-        if peers and self.has_divided and graph.is_scaled_for_precision(loss):
+        if is_common and graph.is_scaled_for_precision(loss) and (peers := self._get_peers()):
             self._share_overflow(peers)
 
     # -- calls ------------------------------------------------------------------------------------

@@ -106,6 +106,7 @@ class CheckSettings:
     warn: Callable[[str], None]
     get_peers: Callable[[], Peers | None] | None = None  # if the loop sees whole batches
     seed: int = 0
+    must_match: bool = False  # whether the user has asked for the very result of one machine
 
 
 class LossCheck:

@@ -51,6 +51,13 @@ class OpenStep:
         self._muted = ExitStack()
         self._final: list[tuple[Tensor, Tensor]] = []  # parameters and their saved gradients
 
+    def with_batches(self, batches: StepBatches) -> OpenStep:
+        """Return this step, which has not begun, with other shares of the same batches."""
+        step = OpenStep(self.data_epoch, batches, self._model, self._parameters)
+        step.num_given = self.num_given
+        step._inferred = self._inferred
+        return step
+
     @property
     def current(self) -> MicroBatch:
         """The batch to which the next backward pass belongs."""

@@ -154,8 +154,14 @@ class SharedScheduler:
     def _advance(self, value: Any = None) -> None:
         if value is not None:
             self._step_inner(value)
-        elif not self._takes_value and not has_schedule_ended(self.inner):
+        elif not self._takes_value and not self._has_ended():
             self._step_inner()
+
+    def _has_ended(self) -> bool:
+        """Return whether to hold the last rate, because this agent may take further steps."""
+        if self._loop.round_plan is None or self._loop.accumulate > 1:
+            return has_schedule_ended(self.inner)
+        return bool(self.inner.last_epoch >= getattr(self.inner, "total_steps", math.inf))
 
     def take_over(self) -> None:
         """Redirect the `step` method of an unprepared scheduler to this object."""
