@@ -17,6 +17,7 @@ from torch import Tensor
 
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_internals import has_tensor_hooks, write_count
+from coterie.scripts.user_loop.weight_watch import ignoring_reads
 from coterie.training.checksums import Checksums
 
 EDIT_AFTER_CLIP_ERROR = (
@@ -70,14 +71,18 @@ class GradientWatch:
 
     def note_hooks(self) -> None:
         """Look for gradient hooks without counting them as edits."""
-        self.has_hooks |= any(map(has_tensor_hooks, self._get_parameters()))
+        self.has_hooks |= self._finds_hooks()
+
+    def _finds_hooks(self) -> bool:
+        with ignoring_reads():
+            return any(map(has_tensor_hooks, self._get_parameters()))
 
     @contextmanager
     def backward(self, counts_hooks: bool) -> Iterator[None]:
         """Compare the gradients before a backward pass, and record them after it."""
         _current.set(self)
         torch.amp.GradScaler.unscale_ = _watched_unscale  # type: ignore[method-assign]
-        self.has_edits |= counts_hooks and any(map(has_tensor_hooks, self._get_parameters()))
+        self.has_edits |= counts_hooks and self._finds_hooks()
         self.compare()
         yield
         self._marks, self._clipped = self._read(), set()
