@@ -507,7 +507,7 @@ def epoch_progress(
     if meta["num_train"] != num_train:
         raise CheckpointError(
             f"The checkpoint was trained on {meta['num_train']} samples, but the dataset has "
-            f"{num_train}. Resume with the same dataset."
+            f"{num_train}. Resume with the same dataset, or start a new run with --from."
         )
     remaining = {
         int(epoch): merge_spans([(a, b) for a, b in spans]) for epoch, spans in meta["free"].items()

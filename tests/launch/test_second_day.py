@@ -1,15 +1,22 @@
 """A run is one experiment: resuming continues it, and nothing else changes it."""
 
 import json
+import random
+from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
 from safetensors.torch import load_file
 
+from coterie import Supervised, train
 from coterie.config.job import load_job
+from coterie.data.samples.split_record import SPLIT_FILE, SplitRecord
 from coterie.runs.checkpoints.checkpoint import run_checkpoints
 from coterie.runs.folder.parent import Parent, read_parent
+from coterie.serving.loading.source import Source
 from tests.support.commands import coterie
+from tests.support.image_jobs import write_images
 
 # The gradient is always 1, so each step lowers the weight by the learning rate.
 RAMP = """
@@ -20,15 +27,15 @@ def model():
     torch.nn.init.zeros_(layer.weight)
     return layer
 
-def rows():
-    return torch.utils.data.TensorDataset(torch.ones(16, 1), torch.zeros(16, 1))
+def rows(num=16):
+    return torch.utils.data.TensorDataset(torch.ones(num, 1), torch.zeros(num, 1))
 
 def loss(predictions, targets):
     return predictions.mean()
 """
 JOB = """
 name: ramp
-task: {model: "ramp:model", train: "ramp:rows", test: "ramp:rows", loss: "ramp:loss"}
+task: {model: "ramp:model", train: {call: "ramp:rows"}, test: "ramp:rows", loss: "ramp:loss"}
 optimizer: {call: "torch.optim:SGD", with: {lr: 0.5}}
 batch: 4
 until: {epochs: 1}
@@ -108,3 +115,127 @@ def test_a_resume_need_not_repeat_the_name_but_another_job_file_gets_a_new_run()
     Path("other.yaml").write_text(JOB.replace("name: ramp", "name: other"))
     coterie("train other.yaml --resume-from runs/first --epochs 3")
     assert {run.name: weight(run) for run in Path("runs").iterdir()} == {"first": -4, "other": -6}
+
+
+@pytest.mark.parametrize("agents", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_a_new_run_starts_from_the_best_weights_of_another(agents):
+    coterie("train job.yaml")
+    before = content(RUN)
+    out = coterie(f"train job.yaml --from ramp --lr 0.25 --agents {agents} --exact").output
+    assert "started from step 4 of ramp" in out
+    assert "resume" not in out
+    child = Path("runs/ramp-2")
+    assert (weight(child), run_checkpoints(child)[0].name) == (-2 - 1, "step-4")
+    assert read_parent(child) == Parent.of_weights(RUN, "4", [RUN / "best.safetensors"])
+    assert "exactly once" in coterie("audit ramp-2").output
+    coterie("train job.yaml --resume --lr 0.25 --epochs 2")
+    assert (weight(child), load_job(child / "job.yaml").start_from) == (-4, str(RUN.resolve()))
+    assert content(RUN) == before
+
+
+def test_python_starts_from_a_result():
+    rows = torch.utils.data.TensorDataset(torch.ones(4, 1), torch.zeros(4, 1))
+    task = Supervised("ramp", partial(torch.nn.Linear, 1, 1), rows, rows, lambda p, _: p.mean())
+    sgd = partial(torch.optim.SGD, lr=0.5)
+    first = train(task, sgd, 4, {"steps": 1}, show=len)
+    second = train(task, sgd, 4, {"steps": 1}, show=len, start_from=first, seed=1)
+    assert weight(second.folder) == pytest.approx(weight(first.folder) - 0.5)
+
+
+def test_a_model_of_another_shape_is_refused_and_leaves_no_run():
+    coterie("train job.yaml")
+    Path("wide.py").write_text("import torch\nmodel = lambda: torch.nn.Linear(1, 1)")
+    error = coterie("train job.yaml --from ramp --set task.model=wide:model", 2).stderr
+    assert "has the weight bias" in error
+    assert [*Path("runs").iterdir()] == [RUN]
+
+
+def write_table(num_rows, names):
+    num = len(names)
+    rows = [
+        (n % num + n / 1000, n % 7, "xyz"[n // 5 % num], names[n % num]) for n in range(num_rows)
+    ]
+    lines = ["size,day,home,kind", *(",".join(map(str, row)) for row in rows)]
+    Path("pets.csv").write_text("\n".join(lines))
+
+
+def test_a_table_run_continues_with_more_rows_and_a_new_class():
+    write_table(120, ["cat", "dog"])
+    coterie("train pets.csv --label kind --ignore day --epochs 2")
+    write_table(300, ["cat", "dog", "ant"])
+    out = coterie("train pets.csv --from pets --lr 1e-12 --epochs 1 --set task.holdout=0.6").output
+    assert "new classes are ant" in out
+    old, new = (load_job(f"runs/{name}/job.yaml").task for name in ("pets", "pets-2"))
+    assert "new categories of home" in out
+    assert (new.columns[0], new.classes) == (old.columns[0], ["cat", "dog", "ant"])
+    first, second = (load_file(f"runs/{name}/best.safetensors") for name in ("pets", "pets-2"))
+    for name, value in first.items():
+        torch.testing.assert_close(second[name][: len(value)], value)
+    records = [SplitRecord.read(Path("runs", name, SPLIT_FILE)) for name in ("pets", "pets-2")]
+    assert {*records[0].trained} < {*records[1].trained}
+    coterie("train pets.csv --label kind --name fresh --dry-run")
+    assert "`task.columns` differs" in coterie("train fresh.yaml --from pets", 2).stderr
+
+
+def test_an_image_run_continues_with_its_size_and_a_new_class():
+    write_images("photos", ["green", "red"])
+    coterie("train photos --epochs 1")
+    write_images("more", ["amber", "green", "red"], size=(12, 12))
+    coterie("train more --from photos")
+    old, new = (load_job(f"runs/{name}/job.yaml").task for name in ("photos", "more"))
+    assert (new.size, new.classes) == (old.size, [*old.classes, "amber"])
+
+
+def recorded_weight(run, first_weight):
+    """The weight that follows from the rates that a run has recorded."""
+    end = int(run_checkpoints(run)[0].name.removeprefix("step-"))
+    rate = load_job(run / "job.yaml").optimizer.kwargs["lr"]
+    total = 0.0
+    for event in reversed(logged(run, "changed")):
+        total += (end - event["step"]) * rate
+        end = event["step"]
+        rate = event["settings"].get("optimizer.with.lr", [rate])[0]
+    parent = read_parent(run)
+    begin = int(parent.step) if parent and parent.has_optimizer_state else 0
+    return first_weight - total - (end - begin) * rate
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(n, marks=pytest.mark.slow if n >= 3 else ()) for n in range(200)]
+)
+def test_no_earlier_run_changes_and_no_recorded_rate_is_false(seed):
+    """Each command stops at a random step, and may change the rate and the number of rows."""
+    draw = random.Random(seed)
+    first_weights = {}
+    for number in range(6):
+        before = {run: content(run) for run in first_weights}
+        old = draw.choice([*first_weights] or [None])
+        action = draw.choice(["train", "resume", "resume", "go back", "rename", "from"])
+        options, first, step, continued = "", 0.0, 0, None
+        if old and action == "from":
+            options = f"--from {old}"
+            first = load_file(old / "best.safetensors")["weight"].item()
+        elif old and action != "train":
+            folders = run_checkpoints(old)
+            saved = draw.choice(folders) if action == "go back" else folders[0]
+            options = f"--resume-from {saved}" + f" --name other{number}" * (action == "rename")
+            first = load_file(saved / "model.safetensors")["weight"].item()
+            step = int(saved.name.removeprefix("step-"))
+            continued = old if action != "rename" and saved == folders[0] else None
+        num_rows = draw.choice([16, 16, 16, 22])
+        command = (
+            f"train job.yaml {options} --lr {2 ** -draw.randint(1, 4)} --epochs 99 --steps "
+            f"{step + draw.randint(1, 6)} --set task.train.with.num={num_rows}"
+        )
+        if step and num_rows != load_job(old / "job.yaml").task.train.kwargs["num"]:
+            assert "--from" in coterie(command, 2).stderr
+            assert {run: content(run) for run in Path("runs").iterdir()} == before
+            continue
+        coterie(command)
+        [run] = {*Path("runs").iterdir()} - {*first_weights} or [continued]
+        assert run == continued or continued is None
+        first_weights.setdefault(run, first)
+        assert weight(run) == pytest.approx(recorded_weight(run, first_weights[run]), abs=1e-5)
+        assert all(content(other) == files for other, files in before.items() if other != continued)
+        newest = [each for each in first_weights if each.name.startswith("ramp")][-1]
+        assert Source.find("ramp").path == newest

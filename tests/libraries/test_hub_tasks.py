@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from safetensors.torch import load_file
 from starlette.testclient import TestClient
 
 import coterie
@@ -430,3 +431,17 @@ def test_workers_decode_audio(watch, monkeypatch):
     in_worker = watch(hub_tasks, "decode_audio")
     predict_with_workers(monkeypatch, "sounds")
     assert in_worker == [True] * 4
+
+
+def test_a_fine_tuned_classifier_starts_a_run_with_a_new_class():
+    save_bert("Sequence", ["bad", "good"])
+    texts = [f"w{n % 50} w{n // 7} w3 w4" for n in range(60)]
+    options = {"label": "label", "steps": 2, "show": len}
+    first = coterie.finetune("model", table(text=texts, label=["b", "c"] * 30), **options)
+    rows = table(text=texts, label=["a", "b", "c"] * 20)
+    options |= {"lr": 1e-12, "overrides": {"optimizer.with.head_lr": 1e-12}}
+    second = coterie.finetune("model", rows, start_from=first, **options)
+    old, new = (load_file(each.folder / "best.safetensors") for each in (first, second))
+    assert max(len(new[name]) - len(old[name]) for name in old) == 1
+    for name, value in old.items():
+        torch.testing.assert_close(new[name][: len(value)], value)

@@ -18,6 +18,7 @@ from coterie.launch.jobs.earlier_run import merged_model
 from coterie.llm.generation.request import Request, Sampling
 from coterie.llm.models.model import adapter_weights
 from coterie.llm.training.start_adapter import find_adapter
+from coterie.runs.folder.parent import read_parent
 from coterie.serving.loading.common_base import common_base
 from coterie.serving.loading.load_engine import load_engine
 from coterie.serving.loading.source import Source
@@ -280,3 +281,10 @@ def test_generators_follow_the_full_modules():
 @pytest.mark.parametrize(("name", "problem"), [("head", "no such module"), ("layers", "block")])
 def test_a_wrong_full_module_is_refused(name, problem):
     assert problem in finetune(f"--full-modules={name}", "--dry-run")[0]["error"]
+
+
+def test_from_starts_where_a_run_ended_and_records_it(base_model):
+    stage("base", "first", "--lr=0.05")
+    stage("base", "second", "--from=first", STILL)
+    assert_same("first", "second")
+    assert read_parent(Path("runs/second")).folder == str(Path("runs/first").resolve())

@@ -89,6 +89,7 @@ class Options(TypedDict, total=False):
     overrides: Mapping[str, JsonValue]
     runs: str | Path
     resume: bool | str | Path
+    start_from: Any
     show: EventCallback
 
 
@@ -134,6 +135,7 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         compare: Whether the result is compared with its starting point, as it is by default.
         overrides: Other keys of the job, such as `{"task.lora.alpha": 32}`.
         resume: The run folder or checkpoint to resume from, or True for the newest run of `name`.
+        start_from: The run of this model, or its result, from whose weights the new run starts.
         show: A function that is called with each event, instead of showing progress on the screen.
 
     Returns:
@@ -191,6 +193,8 @@ def _settings(given: dict[str, Any]) -> FinetuneSettings:
         given["guests"] = str(guests) if isinstance(guests, int | str) else ",".join(guests)
     if (teacher := given.get("teacher")) is not None:
         given["teacher"] = _model_name(teacher, "teacher")
+    if (start := given.get("start_from")) is not None:
+        given["start_from"] = _model_name(start, "start_from")
     if not isinstance(given.get("resume", False), bool):
         given["resume_from"] = Path(given.pop("resume"))
     keys = [f"{key}={write_inline(value)}" for key, value in given.pop("overrides", {}).items()]

@@ -49,13 +49,13 @@ _OUTPUT = {"Output": "dashboard runs json plain help"}
 # An option is in the first section that names it. Commands with few options have one section.
 OPTION_SECTIONS = {
     "train": {
-        EVERYDAY: "epochs agents device invite resume name set dry-run",
+        EVERYDAY: "epochs agents device invite resume from name set dry-run",
         "Training": "steps batch lr seed",
         "Tables and images": _DATA,
         **_TRAINING,
     },
     "finetune": {
-        EVERYDAY: "name epochs lora full bits agents invite resume dry-run",
+        EVERYDAY: "name epochs lora full bits agents invite resume from dry-run",
         "Training": "steps batch lr full-modules max-length seed compare trust-remote-code set",
         "Data": "validation encoding columns label objective keep ignore system-prompt "
         "template-option",

@@ -301,6 +301,9 @@ class Job(JobSection):
     batch: Annotated[int, Field(strict=True, gt=0)]
     """The number of samples in one step, summed over all agents. In a federation, it is the batch
     size of each guest."""
+    start_from: Annotated[str, Field(min_length=1)] | None = None
+    """The run whose best weights the model starts from: its name, or the path of its folder or of
+    a checkpoint, relative to `root`. The optimizer and the count of steps start anew."""
     seed: NonNegativeInt = 0
     """The seed for the initial weights and the order of the samples."""
     strategy: str = "auto"
@@ -376,6 +379,8 @@ class Job(JobSection):
     job_files: list[str] = Field(default_factory=list)
     """The files from which a run was started or resumed, relative to the folder of runs. Coterie
     sets this in the run's copy of the job, so that `--resume` finds the run."""
+
+    _serialize = omitted_if_none("start_from")
 
     @model_validator(mode="before")
     @classmethod

@@ -19,6 +19,7 @@ from coterie.federation.server import FederatedRun, GuestLink
 from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import keep_base_files, pin_base_model, pin_versions
+from coterie.launch.start.starting_point import find_starting_point, parent_of
 from coterie.launch.train import (
     MakeOptimizer,
     RunOptions,
@@ -164,6 +165,7 @@ def run_federation(
 ) -> RunResult:
     """Run a federation in a new folder under `runs`, or resume one. Bad input raises an error."""
     job = owner.job
+    find_starting_point(job, runs)  # It refuses `start_from`.
     trackers = installed_trackers(owner.job.track)
     if owner.personal and not owner.has_train_data:
         raise JobError(
@@ -172,7 +174,9 @@ def run_federation(
         )
     saved, warning = checkpoint.load_resumable(resume) if resume else (None, "")
     with (
-        open_run_folder(job, runs, resume) as folder,
+        open_run_folder(
+            job, runs, resume, parent=None if resume else parent_of(job, None)
+        ) as folder,
         closing(TrackerProcesses(folder, trackers)),
         RunRecorder(folder, job, show) as run,
     ):

@@ -22,8 +22,11 @@ from coterie.launch.display.output import WriteOutput
 from coterie.launch.evaluation.closing import Closing, closing_report
 from coterie.launch.jobs import earlier_run
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
+from coterie.launch.jobs.inherited_job import inherited_job
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
+from coterie.launch.start.starting_point import StartingPoint
 from coterie.machine.console.shell_commands import shell_words
+from coterie.runs.checkpoints.stored_weights import BEST
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.log import events
 from coterie.runs.log.event_log import WARNING_PREFIX
@@ -60,6 +63,7 @@ def write_job(
     from coterie.launch.jobs.post_training_job import check_functions
 
     settings.check_data(bool(data))
+    model, parent = _starting_model(model, settings, runs)
     source = DataSource.of(data) if data else None
     task = settings.task(model, names_in_job(source) if source else "")
     overrides = settings.overrides()
@@ -74,9 +78,14 @@ def write_job(
         from coterie.launch.jobs.task_job import task_job
 
         other = task_job(model, *found, source, settings, is_dry_run)
+        if parent is not None:
+            values, lines = inherited_job(other.values, parent, keeps_training=True)
+            other = replace(other, values=values, description=lines)
         path = write_numbered_job(other.values, overrides)
         write_output(None, [*other.description, f"The job is in {path}. {_how_to_change(path)}"])
         return path, other
+    if parent is not None:
+        raise JobError(f"{parent.folder} has not trained a language model. Remove --from.")
     if settings.label or settings.objective:
         raise JobError(
             "A language model takes neither --label nor --objective. Name its data with "
@@ -124,6 +133,26 @@ def _split_before(
     if start and start.source and start.source.is_run:
         return split_of_run(start.source.path)
     return next(filter(None, (SplitRecord.read(folder / SPLIT_FILE) for folder in resumed)), None)
+
+
+def _starting_model(
+    model: str, settings: FinetuneSettings, runs: Path
+) -> tuple[str, StartingPoint | None]:
+    """Return the model to load, and the run of `--from` unless that run is this model."""
+    if settings.start_from is None:
+        return model, None
+    start = StartingPoint.find(settings.start_from, runs)
+    before = start.job
+    base = before and before.base_model
+    if before and base:
+        is_same_folder = Path(model).resolve() == Path(before.root, base.name).resolve()
+        if not (is_same_folder or model in (base.name, settings.start_from)):
+            raise JobError(f"{start.folder} has fine-tuned {base.name}. Name that model instead.")
+    if not (before and isinstance(before.task, LanguageModelSpec)):
+        return model, start
+    if start.step != BEST:
+        raise JobError("A language model starts from its best weights. Give --from the run.")
+    return start.path, None
 
 
 def _how_to_change(path: Path, command: str = "train") -> str:

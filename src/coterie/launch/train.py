@@ -27,6 +27,7 @@ from coterie.errors import JobError
 from coterie.launch.options import check_names
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import is_in_process, launch
+from coterie.launch.start.starting_point import StartingPoint
 from coterie.machine.compute.torch_device import best_device
 from coterie.machine.console.terminal import outliving_terminal
 from coterie.monitor.error_lines import print_error
@@ -75,6 +76,7 @@ class TrainOptions(RunOptions, total=False):
 
     scheduler_every: Literal["epoch", "step"]
     priority: Mapping[str, float]
+    start_from: str | Path | RunResult
     # Keys of the job file.
     agents: int | Mapping[str, Any]
     exact: bool
@@ -125,6 +127,8 @@ def train(
         priority: The weight of each of several tasks, by name. The default is 1.
         runs: The folder in which the run folder is created. The default is "runs".
         resume: The run folder or checkpoint folder to resume from.
+        start_from: The run from whose best weights the new run starts: its name, its folder or its
+            result. A checkpoint's folder names other weights.
         show: A function that is called with each event, instead of showing progress on the screen.
 
     Returns:
@@ -285,6 +289,11 @@ def describe_job(
     }
     for key in given.keys() & Job.model_fields.keys():
         data[key] = dict(given[key]) if isinstance(given[key], Mapping) else given[key]
+    if (start := given.get("start_from")) is not None:
+        start = start.folder if isinstance(start, RunResult) else start
+        if not isinstance(start, str | os.PathLike):
+            raise JobError(f"`start_from` is {start!r:.60}. Pass a run's name, folder or result.")
+        data["start_from"] = StartingPoint.find(Path(start), Path(given.get("runs", "runs"))).path
     if "resume" in given and "name" not in given:
         data["name"] = name_of_run(Path(given["resume"])) or data["name"]
     data["root"] = str(Path(data["root"]).resolve())

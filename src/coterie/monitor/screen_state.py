@@ -125,7 +125,10 @@ class ScreenState:
     @property
     def is_resumed(self) -> bool:
         """Whether the run was resumed from a checkpoint."""
-        return "resumed_from" in self.latest_event("run")
+        start = self.latest_event("run")
+        # Several agents get the weights of a parent as the checkpoint of step 0.
+        is_new = "parent" in start and start.get("resumed_from") == "step 0"
+        return "resumed_from" in start and not is_new
 
     def elapsed_text(self, time_s: float) -> str:
         """Format a timestamp as seconds since the first event."""

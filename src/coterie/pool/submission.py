@@ -25,6 +25,7 @@ from coterie.coordinator.files.offer import RunOffer
 from coterie.errors import JobError
 from coterie.launch.jobs.open_job import can_ship
 from coterie.launch.start.choose_trainer import check_launch
+from coterie.launch.start.starting_point import find_starting_point
 from coterie.machine.processes.python_command import module_command
 from coterie.pool.freezing import Frozen, code_files, freeze, freeze_environment
 from coterie.pool.queue import Queue, Submission
@@ -103,6 +104,8 @@ def submit_training(job: Job, request: Request, resumed: Path | None = None) -> 
     Raises:
         JobError: If the job cannot be queued. Its claim on the run's folder is then released.
     """
+    if start := None if resumed else find_starting_point(job, request.runs):
+        job = job.model_copy(update={"start_from": start.path})
     job, needs = check_training(job, request, resumed)
     try_rewards(job)
     run_folder, claim = reserve_run(request.runs, job.name, resumed)

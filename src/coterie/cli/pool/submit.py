@@ -468,7 +468,9 @@ def _training_job(
         overrides = [*options.overrides(), *parse_overrides(given["changed_keys"] or ())]
         with ExitStack() as stack:
             paths = given["paths"]
-            job, path = train.load_job_or_data(paths, options, overrides, write_output, stack)
+            job, path = train.load_job_or_data(
+                paths, options, overrides, write_output, stack, request.runs
+            )
     else:
         run_options = _options(train.ScriptRunOptions, given)
         overrides = [*run_options.overrides(), *parse_overrides(given["changed_keys"] or ())]

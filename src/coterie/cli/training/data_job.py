@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -17,6 +17,7 @@ from coterie.machine.console.shell_commands import shell_words
 
 if TYPE_CHECKING:
     from coterie.data.files.sources import DataSource
+    from coterie.launch.start.starting_point import StartingPoint
 
 TABLE_SUFFIXES = (
     *(".csv", ".tsv", ".parquet", ".xlsx", ".jsonl"),
@@ -27,6 +28,7 @@ TABLE_OPTIONS = (
     *("label", "ignore", "objective", "missing", "date_order", "encoding"),
     *("split_by_time", "split_by_group", "forecast", "series", "known"),
 )
+INHERITED_OPTIONS = ("model", "ignore", "objective", "missing", "date_order", "forecast")
 
 
 class Objective(StrEnum):
@@ -170,6 +172,34 @@ class DataOptions:
             raise JobError(f"--validation applies only to data. Name the file in {path} instead.")
         return is_table or path.is_dir()
 
+    def like_run(self, start: StartingPoint) -> DataOptions:
+        """Return the options that read data as a run has. Refuse those that would differ."""
+        from coterie.config.table_spec import TableSpec
+        from coterie.data.features.column_cells import spelling
+
+        job = start.job
+        spec = job.task if job and isinstance(job.task, TableSpec) else None
+        if spec and spec.forecast:
+            raise JobError(f"A forecast starts from {start.folder} only with that run's job file.")
+        given = [name for name in INHERITED_OPTIONS if getattr(self, name)]
+        if spec and self.label and spelling(self.label) != spelling(spec.label):
+            given.append("label")
+        if given:
+            raise JobError(
+                f"With --from, the model and its inputs are those of {start.folder}. Remove "
+                f"--{given[0].replace('_', '-')}."
+            )
+        if spec is None:
+            return self
+        orders = {column.order for column in spec.columns}
+        return replace(
+            self,
+            label=spec.label,
+            objective=Objective.CLASSIFICATION if spec.classes else Objective.REGRESSION,
+            missing=spec.missing,
+            date_order=next((each for each in DateOrder if each.value in orders), None),
+        )
+
     def job_values(
         self, data: DataSource, root: Path, overrides: Sequence[str] = ()
     ) -> tuple[dict[str, Any], list[str]]:
@@ -209,10 +239,20 @@ class DataOptions:
 
 
 def write_data_job(
-    data: DataSource, options: DataOptions, overrides: Sequence[str], write_output: WriteOutput
+    data: DataSource,
+    options: DataOptions,
+    overrides: Sequence[str],
+    write_output: WriteOutput,
+    start: StartingPoint | None = None,
 ) -> Path:
     """Write a job file for the data into the working directory, and return its path."""
-    values, lines = options.job_values(data, Path(), overrides)
+    if start is None:
+        values, lines = options.job_values(data, Path(), overrides)
+    else:
+        from coterie.launch.jobs.inherited_job import inherited_job
+
+        own, _ = options.like_run(start).job_values(data, Path(), overrides)
+        values, lines = inherited_job(own, start)
     path = write_numbered_job({"name": job_name(data), **values}, overrides)
     advice = f"To change it, edit the file and run: coterie train {shell_words(path)}"
     write_output(None, [*lines, f"The job is in {path}. {advice}"])

@@ -66,6 +66,15 @@ UP_SETTINGS = {"ignore_unknown_options": True}  # They belong to the script.
 Steps = Annotated[
     int | None, typer.Option(metavar="N", min=1, help="Stop after N optimizer steps.")
 ]
+StartFrom = Annotated[
+    str | None,
+    typer.Option(
+        "--from",
+        metavar="RUN",
+        help="Start a new run from the best weights of this run, with other settings, more data or "
+        "new classes.",
+    ),
+]
 
 
 @dataclass(frozen=True)
@@ -248,6 +257,7 @@ def demo(
 
 @dataclass(frozen=True)
 class TrainOptions(LearnOptions, DataOptions):
+    start_from: StartFrom = None
     steps: Steps = None
     batch: Annotated[
         int | None,
@@ -288,6 +298,7 @@ def train(
         coterie train job.yaml --epochs 20
         coterie train job.yaml --agents 3 --strategy 'local-sgd(8)'
         coterie train job.yaml --resume --epochs 30
+        coterie train people.csv --from people --lr 0.0005
     """
     with command_output(as_json) as write_output, timing_command(), ExitStack() as stack:
         overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
@@ -296,7 +307,7 @@ def train(
             options.check_dry_run()
         else:
             stack.enter_context(fork_server_for_file(paths[0], overrides))
-        job, path = load_job_or_data(paths, options, overrides, write_output, stack)
+        job, path = load_job_or_data(paths, options, overrides, write_output, stack, runs)
         if options.dry_run:
             write_output({"job": str(path)}, [f"{path} is valid. {_try_job(job)}"])
             return
@@ -327,14 +338,20 @@ def load_job_or_data(
     overrides: Sequence[str],
     write_output: WriteOutput,
     stack: ExitStack,
+    runs: Path,
 ) -> tuple[Job, Path]:
     """Return the job and its file, which is written first if the paths name data."""
     from coterie.config.job import load_job
     from coterie.data.files.sources import DataSource
+    from coterie.launch.start.starting_point import StartingPoint
 
+    if options.start_from and (options.resume or options.resume_from):
+        raise JobError("--from starts a new run, so it cannot resume one. Use one of the options.")
+    start = StartingPoint.find(options.start_from, runs) if options.start_from else None
     data = DataSource.of(paths)
     if not options.is_data(data):
-        return load_job(paths[0], overrides), paths[0]
+        job = load_job(paths[0], overrides)
+        return job.model_copy(update={"start_from": start.path}) if start else job, paths[0]
     if options.resume or options.resume_from or options.continues:
         raise JobError(
             f"A run is resumed from its job file, not from {data}. Name the job file that the "
@@ -346,7 +363,7 @@ def load_job_or_data(
     from coterie.data.tables.kept_tables import keeping_tables
 
     stack.enter_context(keeping_tables())
-    path = write_data_job(data, options, overrides, write_output)
+    path = write_data_job(data, options, overrides, write_output, start)
     return load_job(path), path
 
 

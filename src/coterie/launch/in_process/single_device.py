@@ -24,7 +24,7 @@ from coterie.monitor.keras_callbacks import KerasCallbacks
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
-from coterie.runs.checkpoints.file_data import copy_parts
+from coterie.runs.checkpoints.file_data import FileData, copy_parts
 from coterie.runs.epoch_record import EpochRecord
 from coterie.runs.limits import (
     INTERRUPTED,
@@ -48,6 +48,19 @@ if TYPE_CHECKING:
 
 AGENT_NAME = "agent-0"
 STRATEGY_TEXT = "plain torch loop"
+
+
+def checkpoint_files(learner: ModelLearner, num_steps: int) -> dict[str, FileData]:
+    """Copy the state of a learner that trains alone."""
+    snapshot = Snapshot(
+        round=num_steps,
+        strategy="",
+        memory=(),
+        agreed_N=Concatenation(learner.trained.value_parts()),
+        weights=learner.weight_views(),
+        private=learner.private_state(),
+    )
+    return snapshot.files(AGENT_NAME)
 
 
 @dataclass
@@ -295,16 +308,8 @@ class SingleDeviceRun:
         self._is_saved = True
         learner = self.learner
         began_s = time.monotonic()
-        snapshot = Snapshot(
-            round=self.num_steps,
-            strategy="",
-            memory=(),
-            agreed_N=Concatenation(learner.trained.value_parts()),
-            weights=learner.weight_views(),
-            private=learner.private_state(),
-        )
         meta = self._record.checkpoint_meta(learner.layout, learner.order_digest)
-        files = snapshot.files(AGENT_NAME)
+        files = checkpoint_files(learner, self.num_steps)
         self.run.save(CheckpointData(self.num_steps, files, meta, time.monotonic() - began_s))
 
     # -- events -----------------------------------------------------------------------------------

@@ -33,6 +33,7 @@ from coterie.data.pretrained.model_files import (
 )
 from coterie.errors import JobError
 from coterie.runs.folder.newest_run import names_run
+from coterie.runs.folder.parent import COPY_PARENT_FILE, Parent
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 if TYPE_CHECKING:
@@ -116,8 +117,8 @@ def find_earlier_run(model: str, runs: Path) -> Source | None:
         return source
     if not isinstance(source.spec, LanguageModelSpec):
         raise JobError(
-            f"The run {source.path} has no task of the kind `language_model`. If it has trained "
-            f"a Hugging Face model, pass the folder from: coterie export {model} --to huggingface"
+            f"The run {source.path} has no task of the kind `language_model`. To start from it, "
+            f"name its base model, and add: --from {model}"
         )
     return None if source.spec.model == model else source  # A run may be named after its model.
 
@@ -303,6 +304,10 @@ def _saved(source: Source, write: Callable[[Path], object]) -> Path:
                 draft.rename(folder)
             elif _digest(folder) != digest:
                 raise JobError(f"{folder} has been changed since it was saved. Rename the folder.")
+            if source.is_run:
+                weights = source.weights()
+                parent = Parent.of_weights(source.path, weights.version, weights.paths)
+                parent.write(folder, COPY_PARENT_FILE)
     except OSError as error:
         raise JobError(
             f"The model of {source.path} cannot be saved in {Path.cwd()} ({error.strerror}). Use "

@@ -49,6 +49,7 @@ class FinetuneSettings(RunSettings):
     changed_keys: Sequence[str] | None = None  # as `key=value`
     resume: bool = False
     resume_from: Path | None = None
+    start_from: str | None = None
     guests: str | None = None  # their number, or their names with commas
     rounds: int | None = None
     label: str | None = None

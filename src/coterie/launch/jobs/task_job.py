@@ -31,7 +31,7 @@ from coterie.tasks.building.kinds import build_task, validate_task
 
 Draft = tuple[dict[str, Any], list[str]]  # the keys of a job, and lines that describe it
 SETTINGS = {"full", "validation", "compare", "changed_keys", "resume"}
-SETTINGS |= {"resume_from", *(each.name for each in fields(RunSettings))}
+SETTINGS |= {"resume_from", "start_from", *(each.name for each in fields(RunSettings))}
 TEXT_SETTINGS = {"label", "columns", "encoding", "max_length", "ignore"}
 OPTIONS = {  # of the settings that have another name on the command line
     "rewards": "reward",

@@ -35,6 +35,7 @@ from coterie.launch.start.coordinator_supervisor import supervise_run
 from coterie.launch.start.earlier_split import earlier_split, recording_split
 from coterie.launch.start.early_imports import fork_server_for, stop_fork_server, stop_split_standby
 from coterie.launch.start.script_mode import pin_script_mode
+from coterie.launch.start.starting_point import find_starting_point, parent_of, with_resumed_start
 from coterie.launch.start.stretched_schedule import with_stretched_schedule
 from coterie.machine.compute.devices import announce_device, may_use_gpu, visible_gpus
 from coterie.machine.compute.memory_limit import limit_environment
@@ -87,22 +88,32 @@ def launch(
     an existing folder for a new run. Bad input raises a CoterieError and leaves no folder behind.
     If one task trains in this process, `on_built` gets its learner before any checkpoint is loaded.
     """
+    if start := None if resume else find_starting_point(job, runs):
+        job = job.model_copy(update={"start_from": start.path})
     job, resume_point, has_shards = check_launch(job, resume)
+    parent = None if resume else parent_of(job, start)
     if resume_point and not setups:
         job = with_stretched_schedule(job, resume_point.checkpoint_folder)
     origin = resume_point.checkpoint_folder.absolute().parent.parent if resume_point else None
-    split = earlier_split(job, origin, is_resumed=True)
+    split = earlier_split(job, Path(parent.folder) if parent else origin, is_resumed=not parent)
     requests = CallerRequests() if callers_functions(job) else None
     setups = setups and with_space_versions(setups, job)
     with (
         _with_variables(_ray_variables(job)),
-        open_run_folder(job, runs, resume, reserved) as run_folder,
+        open_run_folder(job, runs, resume, reserved, parent) as run_folder,
         using_backup_models(run_folder),
         recording_split(job, run_folder, split),
         comparable_scores(job, run_folder, resume_point, setups),
         closing(TrackerProcesses(run_folder, job.track)) as trackers,
     ):
         keep_base_files(job, run_folder)
+        if start is not None:
+            from coterie.launch.start import first_weights
+
+            on_built = partial(first_weights.load_first_weights, job, start)
+            if has_shards or not is_in_process(job):
+                first_weights.write_first_checkpoint(job, start, run_folder)
+                resume = run_folder
         if has_shards:
             stop_fork_server()
             show = trackers.watching(show)
@@ -132,6 +143,7 @@ def check_launch(job: Job, resume: Path | None) -> tuple[Job, ResumePoint | None
     check_installed(job)
     resume_point = find_resume_point(job, resume)
     checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
+    job = with_resumed_start(job, checkpoint_folder) if checkpoint_folder else job
     job = pin_base_model(pin_versions(job, checkpoint_folder), checkpoint_folder)
     job = pin_script_mode(job, _resumed_meta(resume, checkpoint_folder))
     return job, resume_point, is_split(job, checkpoint_folder)

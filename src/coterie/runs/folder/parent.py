@@ -13,6 +13,7 @@ from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.checkpoints.manifest import read_meta
 
 PARENT_FILE = "parent.json"
+COPY_PARENT_FILE = ".parent.json"  # in the copy of a language model from which a job starts
 
 
 class Parent(BaseModel):
@@ -45,16 +46,16 @@ class Parent(BaseModel):
             has_optimizer_state=True,
         )
 
-    def write(self, run: Path) -> None:
+    def write(self, run: Path, name: str = PARENT_FILE) -> None:
         """Store this record in the folder of the new run."""
-        with atomic_write(run / PARENT_FILE) as partial:
+        with atomic_write(run / name) as partial:
             partial.write_text(self.model_dump_json(indent=2), "utf-8")
 
 
-def read_parent(run: Path) -> Parent | None:
+def read_parent(run: Path, name: str = PARENT_FILE) -> Parent | None:
     """Return the parent of a run, or None if it has none."""
     with suppress(OSError, ValidationError):
-        return Parent.model_validate_json((run / PARENT_FILE).read_bytes())
+        return Parent.model_validate_json((run / name).read_bytes())
     return None
 
 

@@ -113,14 +113,14 @@ def _check_optimizer_changes(job: Job, saved: LoadedCheckpoint) -> None:
         )
 
 
-def _check_same_preprocessing(job: Job, previous_job_file: Path) -> None:
-    """Refuse a change under which the run's existing weights would give wrong predictions."""
+def changed_preprocessing(job: Job, previous_job_file: Path) -> list[str]:
+    """Return the changed keys of a task under which a run's weights would predict wrongly."""
     if job.task is None or not job.task.preprocessing_keys:
-        return
+        return []
     try:
         previous = type(job.task).model_validate(read_job_values(previous_job_file).get("task"))
     except (JobError, ValidationError):
-        return
+        return []
     keys = set(job.task.preprocessing_keys)
     before, after = (
         spec.model_dump(include=keys, exclude={"columns": {"__all__": {"other"}}})
@@ -130,7 +130,11 @@ def _check_same_preprocessing(job: Job, previous_job_file: Path) -> None:
     # Without an encoding, the files are in Unicode, to which they may have been converted.
     if len({getattr(spec, "encoding", None) for spec in (previous, job.task)} - {None}) > 1:
         changed.append("encoding")
-    if changed:
+    return changed
+
+
+def _check_same_preprocessing(job: Job, previous_job_file: Path) -> None:
+    if changed := changed_preprocessing(job, previous_job_file):
         raise JobError(
             f"`task.{changed[0]}` cannot change when a run resumes, because its weights depend on "
             f"it. Restore it from {previous_job_file}, or start a new run."
@@ -139,14 +143,18 @@ def _check_same_preprocessing(job: Job, previous_job_file: Path) -> None:
 
 @contextmanager
 def open_run_folder(
-    job: Job, runs: Path, resume: Path | None, reserved: Path | None = None
+    job: Job,
+    runs: Path,
+    resume: Path | None,
+    reserved: Path | None = None,
+    parent: Parent | None = None,
 ) -> Iterator[Path]:
     """Lock a new or resumed run folder, and write the job file into it.
 
     If the job is refused, a new folder is removed unless it contains weights, and a resumed folder
     gets its previous job file back.
     """
-    resumed_folder = parent = None
+    resumed_folder = None
     if resume is not None:
         if origin := _folder_of_run(resume):
             _check_same_preprocessing(job, origin / "job.yaml")

@@ -203,6 +203,10 @@ def _format_run(event: Event) -> str:
     num = len(agents) if isinstance(agents, list | tuple) else agents
     until = " or ".join(_format_limit(*limit) for limit in numbers_of(event, "until").items())
     resumed = text_of(event, "resumed_from")
+    parent = mapping_of(event, "parent")
+    if parent and resumed == "step 0":  # Several agents get their first weights as a checkpoint.
+        resumed = ""
+    origin = re.split(r"[/\\]", text_of(parent, "folder"))[-1]
     cores = number_of(event, "cores")
     memory = format_size(number_of(event, "memory_bytes") or 0, "GB")
     parts = (
@@ -210,6 +214,7 @@ def _format_run(event: Event) -> str:
         f"{num} agent{'' if num == 1 else 's'}" if num else "",
         f"batch size {format_number(batch)}" if batch else "",
         f"until {until}" if until else "",
+        f"started from step {text_of(parent, 'step')} of {origin}" if parent else "",
         f"resumed from {resumed}" if resumed else "",
         f"on {format_number(cores)} cores and {memory}" if cores else "",
         text_of(event, "logs"),

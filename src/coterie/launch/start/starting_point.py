@@ -1,0 +1,107 @@
+"""Finds the run from whose weights a new run starts, and checks that the job can use them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from coterie.config.job import Job, load_run_job
+from coterie.config.language_model import LanguageModelSpec
+from coterie.errors import JobError
+from coterie.runs.changed_settings import job_of
+from coterie.runs.checkpoints.manifest import read_meta
+from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
+from coterie.runs.folder.find_run import find_run
+from coterie.runs.folder.newest_run import take_newest_run
+from coterie.runs.folder.parent import COPY_PARENT_FILE, Parent, read_parent
+from coterie.runs.folder.run_folder import changed_preprocessing
+
+# The weights stay useful with other values of these keys.
+FREE_KEYS = ("classes", "label", "split")
+
+
+@dataclass(frozen=True)
+class StartingPoint:
+    """A run, and those of its weights from which a new run starts."""
+
+    folder: Path
+    step: str = BEST
+
+    @classmethod
+    def find(cls, name: str | Path, runs: Path) -> StartingPoint:
+        """Find a run by its name or its folder, or one of its checkpoints by its folder."""
+        path = Path(name).resolve()
+        if path.parent.name == "checkpoints" and path.is_dir():
+            return cls(find_run(str(path.parents[1]), runs), path.name)
+        return cls((take_newest_run(str(name), runs) or find_run(str(name), runs)).resolve())
+
+    @property
+    def path(self) -> str:
+        """The value of `start_from` that keeps meaning these weights when other runs are added."""
+        path = self.folder if self.step == BEST else self.folder / "checkpoints" / self.step
+        return path.as_posix()
+
+    @property
+    def job(self) -> Job | None:
+        """The job of the run, unless a script has written it alone."""
+        return load_run_job(self.folder) if (self.folder / "job.yaml").is_file() else None
+
+    def weights(self) -> StoredWeights:
+        """Find the files of the weights."""
+        return find_weights(self.folder, self.step)
+
+
+def find_starting_point(job: Job, runs: Path) -> StartingPoint | None:
+    """Return what the `start_from` of a new run names. Raise JobError if it does not fit."""
+    if job.start_from is None:
+        return None
+    in_root = Path(job.root, job.start_from)
+    is_path = Path(job.start_from).name != job.start_from
+    start = StartingPoint.find(in_root if is_path else job.start_from, runs)
+    if isinstance(job.task, LanguageModelSpec):
+        raise JobError(
+            "The job of a language model has no `start_from`. To train that run further, use: "
+            f"coterie finetune {start.folder} DATA"
+        )
+    if job.task is None or job.has_separate_tasks or job.federation is not None:
+        raise JobError(
+            "Scripts, separate tasks and federations do not support `start_from`. Remove it, and "
+            "load the weights where the model is built."
+        )
+    before = start.job
+    if before is None or before.task is None:
+        return start
+    if before.task.kind != job.task.kind and job.task.preprocessing_keys:
+        raise JobError(
+            f"{start.folder} has a task of the kind `{before.task.kind}`, and this job has "
+            f"`{job.task.kind}`. Start from a run of the same kind."
+        )
+    for key in changed_preprocessing(job, start.folder / "job.yaml"):
+        if not key.startswith(FREE_KEYS) and key != "encoding":
+            raise JobError(
+                f"`task.{key}` differs from that of {start.folder}, whose weights depend on it. "
+                f"To get a job that fits, name the data: coterie train DATA --from {start.path}"
+            )
+    return start
+
+
+def with_resumed_start(job: Job, checkpoint_folder: Path) -> Job:
+    """Give a resumed job the `start_from` with which its run began."""
+    before = job_of(read_meta(checkpoint_folder)[1])
+    began_from = before.start_from if before else None
+    if job.start_from is not None and began_from is None:
+        raise JobError(
+            "A resumed run continues from its own checkpoint, so it cannot start from "
+            f"{job.start_from}. Remove `start_from`, or start a new run."
+        )
+    return job.model_copy(update={"start_from": began_from})
+
+
+def parent_of(job: Job, start: StartingPoint | None) -> Parent | None:
+    """Return the parent of a new run. A language model starts from a copy, which names it."""
+    if start is not None:
+        weights = start.weights()
+        return Parent.of_weights(start.folder, weights.version, weights.paths)
+    if isinstance(job.task, LanguageModelSpec):
+        return read_parent(Path(job.root, job.task.adapter or job.task.model), COPY_PARENT_FILE)
+    return None
