@@ -5,11 +5,11 @@ import csv
 import pytest
 import torch
 
-from coterie.scripts.adapters.lightning_progress import FitProgress
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.output.script_output import ENDED_LINE
 from tests.support.ordered_scripts import (
     MEMBERSHIP,
+    SAVE,
     STOP,
     Orders,
     Relaunched,
@@ -196,27 +196,37 @@ def test_a_second_fit_is_refused(tmp_path, monkeypatch):
     assert refusal("shared/second-training") in f"{reason} {orders.sent}"
 
 
-def test_the_attributes_that_a_returning_agent_lacks_are_named():
-    def start(name):
-        module, trainer = lightning.LightningModule(), lightning.Trainer(barebones=True)
-        module.folder, module.phase, module.count = name, "warm-up", 0
-        module.losses, module.center = [], torch.zeros(2)
-        trainer.strategy.connect(module)
-        return module, FitProgress(trainer, lightning.pytorch, warnings.append)
-
-    warnings = []
-    (peer, sender), (own, receiver) = start("a"), start("b")
-    peer.count, peer.phase, own.phase = 3, "main", "main"
-    sender.begin_step(0)
-    receiver.load_state_dict(sender.state_dict())
-    assert (own.count, warnings) == (3, [])
-    peer.losses.append(0.5)
-    peer.center += 1
-    receiver.load_state_dict(sender.state_dict())
-    assert ": `LightningModule.center`, `LightningModule.losses`. If" in warnings[0]
+WITH_ATTRIBUTES = """import pathlib, torch
+class Net(BoringModel):
+    def __init__(self):
+        super().__init__()
+        self.phase, self.sizes, self.center = "warm-up", [], torch.zeros(())
+    def training_step(self, batch, index):
+        self.sizes.append(self.layer.bias.sum().item())
+        self.center += self.sizes[-1]
+        self.phase = "main"
+        return self.layer(batch).sum()
+torch.manual_seed(0)
+model, data = Net(), torch.utils.data.DataLoader(torch.ones(8, 32), 4)
+fit(max_epochs=2, enable_checkpointing=False, limit_val_batches=0, enable_progress_bar=False)
+pathlib.Path("result").write_text(repr((model.phase, model.sizes, model.center)))
+"""
 
 
-def run_fit(tmp_path, monkeypatch, text, orders):
+def test_a_resumed_module_has_its_attributes(tmp_path, monkeypatch):
+    def result(*orders, files=None):
+        orders = Orders(MEMBERSHIP, *orders, STOP)
+        run_fit(tmp_path, monkeypatch, WITH_ATTRIBUTES, orders, files=files or {})
+        assert "warning" not in str(orders.kinds())
+        return (tmp_path / "result").read_text(), orders.checkpoint
+
+    monkeypatch.setattr(GroupAgent, "agree_on", lambda self, key, value: value)
+    rest = offer_epoch(1), block(3, 1), offer_epoch(2)
+    whole, files = result(offer_epoch(0), block(1), SAVE, *rest)
+    assert result(*rest, files=files)[0] == whole
+
+
+def run_fit(tmp_path, monkeypatch, text, orders, **options):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(lightning, "__version__", lightning.__version__)
     monkeypatch.setattr(lightning.pytorch.utilities.rank_zero_only, "rank", 0)
@@ -225,4 +235,4 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 model = BoringModel(); data = model.train_dataloader()
 def fit(**options): L.Trainer(logger=False, **options).fit(model, data)
 """
-    return run(tmp_path, head + text, orders)
+    return run(tmp_path, head + text, orders, **options)

@@ -28,7 +28,8 @@ for epoch in range(3):
         step += 1
     {highest} = max({highest}, model.bias.item())
     line = epoch, step, loss
-pathlib.Path(__file__).with_suffix(".json").write_text(json.dumps(model.weight.item()))
+result = json.dumps([model.weight.item(), step, {highest}])
+pathlib.Path(__file__).with_suffix(".json").write_text(result)
 """
 
 
@@ -70,9 +71,13 @@ def test_a_look_through_a_variable_is_named(outcome):
 
 
 @pytest.mark.parametrize("name", ["best_bias", "max_bias"])
-def test_a_number_that_a_resume_has_changed_is_named(outcome, name):
+def test_a_number_is_restored_whatever_its_name(outcome, name):
     save = SendState(group_version=1, ticket=4, includes_model=True)
     *_, files = outcome(*epochs(0, 2), save, highest=name)
-    weight, [warning], _ = outcome(*epochs(2, 3), files=files, highest=name)
-    assert weight == pytest.approx(outcome(*epochs(0, 3))[0])
-    assert f"a resume: `{name}`." in warning
+    result, warnings, _ = outcome(*epochs(2, 3), files=files, highest=name)
+    assert (result, warnings) == (pytest.approx(outcome(*epochs(0, 3))[0]), [])
+
+
+def test_the_epochs_after_a_limit_do_not_count(outcome):
+    (_, step, _), warnings, _ = outcome(*epochs(0, 1))
+    assert (step, warnings) == (2, [])

@@ -91,7 +91,7 @@ def test_each_sample_is_trained_once_in_each_epoch_near_its_own_step(runs: Runs,
     )
     lags = [abs(own[1] - alone[1]) for own, alone in zip(*steps, strict=True)]
     assert max(lags) <= (8 if options.get("own_loss") else 1)
-    assert "a second time" not in str(runs.events())
+    assert "count twice" not in str(runs.events())
 
 
 @pytest.mark.parametrize(

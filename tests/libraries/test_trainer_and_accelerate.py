@@ -32,7 +32,6 @@ def test_trainer_stops_early_and_loads_the_best_model_although_the_saving_agent_
 @pytest.mark.parametrize("own_loss", [False, True])
 def test_accelerate_repeats_the_step_in_which_the_main_process_dies(runs: Runs, own_loss: bool):
     runs.compare(ACCELERATE, {"kills": [4], "own_loss": own_loss})
-    assert ("a second time" in str(runs.events())) == own_loss
     assert "gathers or reduces" not in str(runs.events())
 
 

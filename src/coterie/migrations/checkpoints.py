@@ -51,7 +51,7 @@ def migrate_lightning_schedules(state: State) -> State:
 
 def migrate_lightning_progress(state: State, working_folder: str) -> dict[str, Any]:
     """Complete the state of a Lightning trainer. Without a folder, it has not moved."""
-    return {"folder": working_folder, **state}
+    return {"folder": working_folder, "has_parts": False, **state}
 
 
 def migrate_script_schedules(state: State) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.requests import send_request
 from coterie.runs.log import events
 from coterie.runs.log.event_text import format_duration
+from coterie.transport.control.sample_key import KEY_FILE
 from coterie.transport.fetch import messages
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.endpoint import FetchError
@@ -154,6 +155,8 @@ class BackupProvider:
                 _, meta, names = read_meta(folder)
                 if meta["round"] <= self._logged_round:
                     files = {f"{CHECKPOINT}/{name}": folder / name for name in (*names, META_FILE)}
+                    if self._offer.shares_samples and (self._folder / KEY_FILE).exists():
+                        files[KEY_FILE] = self._folder / KEY_FILE
                     return files | {p.name: p for p in self._folder.glob("best*.safetensors")}
         return {}
 

@@ -28,7 +28,7 @@ INCOMING = ".backup-incoming"
 OUTGOING = ".backup-outgoing"
 CHECKPOINT = "checkpoint"
 RUN_FILES = re.compile(
-    rf"events\.jsonl|best[^/\\]*\.safetensors|{CHECKPOINT}/.+\.(json|safetensors)"
+    rf"events\.jsonl|samples\.key|best[^/\\]*\.safetensors|{CHECKPOINT}/.+\.(json|safetensors)"
 )
 CODE_FILES = re.compile(r".*\.(py[cwdoz]?|pth|so|dll|dylib|pkl|pickle|pt|ckpt|joblib)", re.I)
 
@@ -73,7 +73,10 @@ class BackupFolder:
                 raise CoterieError(f"{self.path} has been resumed, so a new copy will be started.")
             with atomic_write(self.path / "job.yaml", is_durable=True) as partial:
                 partial.write_text(dump_job(job), encoding="utf-8")
-            for name in (EVENTS_FILE, *(name for name in names if name.startswith("best"))):
+            for name in (
+                EVENTS_FILE,
+                *(name for name in names if name.startswith(("best", "samples"))),
+            ):
                 replace_file(self.incoming / name, self.path / name)
                 (self.incoming / name).unlink(missing_ok=True)  # It stays if both are one file.
             checkpoint.move_into(self.path, saved)

@@ -63,7 +63,8 @@ class LightningFit:
         self.has_begun = self.is_repeating = self._is_starter = False
         self.part: Part | None = None  # of the current batch
         self.own_files: set[str] = set()  # checkpoints that the first agent wrote elsewhere
-        self.epoch_groups: set[int] = set()  # the versions of the groups that trained this epoch
+        self._holders: set[str] = set()  # the agents that hold parts of this epoch's metrics
+        self.lacks_samples = False  # whether such a part is lost
         self.num_mirrored: int | None = 0  # steps of this epoch, or None after any other step
         self._parts: list[Part] = []
         self._arguments: list[tuple[Any, ...]] = []  # of `training_step`, besides the batch
@@ -129,6 +130,14 @@ class LightningFit:
             return True
         return self.part.is_mirrored and self.num_mirrored is not None
 
+    def follow_holders(self) -> None:
+        """Note whether an agent has left with its part of this epoch's metrics."""
+        if self.is_current and self.num_mirrored is None and self.me.member is not None:
+            members = set(self.me.member.membership.members)
+            self.lacks_samples |= not self._holders <= members
+            self._holders = members
+            self._progress.has_parts = len(members) > 1
+
     def _count_step(self) -> None:
         if self.steps.share is None or self.num_mirrored is None:
             return
@@ -181,9 +190,12 @@ class LightningFit:
         self._filler_output = None
         self._missed_data = None
         self.num_mirrored = 0
+        self._holders = set()
+        self.lacks_samples = False
         if not self.has_begun:
             self._join(loader)
         else:
+            self._progress.has_parts = False
             if loader is not self._loader:
                 with self.steps.batches.plain_random():
                     self.steps.batches = ScriptBatches(loader)
@@ -212,7 +224,7 @@ class LightningFit:
         self.steps.stateful.append(self._progress)
         self.me.describe_loop = self._describe
         owners = {"module": model, "callbacks": trainer.callbacks, "loss": self._loss}
-        self.me.loop_variables = lambda: owners | metrics_of(trainer)
+        self.me.loop_variables = lambda: owners | {"metrics": metrics_of(trainer)}
         announce_batch_size(self.me, "Lightning", batches.batch_size, accumulate)
         self.steps.loop.start_worker(self.me.start_worker)
         if self.is_first:
@@ -240,10 +252,15 @@ class LightningFit:
         is_open = self.steps.begin_step()
         self._follow_run()
         self._count_step()
+        self.follow_holders()
         return is_open
 
     def _follow_run(self) -> None:
         self.update_rank()
+        if self._progress.has_loaded_part and not self.me.state.has_arrived:
+            self._progress.has_loaded_part = False
+            self.lacks_samples |= self.is_first
+            clear_epoch_sums(self.trainer)  # They belong to the peer.
         if self.steps.is_catching_up:
             self._progress.hold_weights()
         elif self.me.has_run_ended:

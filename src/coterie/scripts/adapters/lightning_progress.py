@@ -29,6 +29,8 @@ class FitProgress:
         self._owners = [self._model, *filter(has_own_state, trainer.callbacks)]
         self._numbers: Numbers = []  # as they were when the step began
         self.num_taken = 0  # batches of this epoch before the step
+        self.has_parts = False  # whether each agent holds only its part of this epoch's metrics
+        self.has_loaded_part = False
         self._weights: dict[str, Any] | None = None
         self._validation_limit = trainer.limit_val_batches
 
@@ -61,6 +63,7 @@ class FitProgress:
             "folder": os.getcwd(),
             "numbers": self._numbers,
             "num_taken": self.num_taken,
+            "has_parts": self.has_parts,
             "metrics": {name: value.detach() for name, value in metrics.items()},
             "tensors": [_tensors_of(each) for each in self._owners[1:]],
             "stateful": [each.state_dict() for each in self._stateful()],
@@ -85,6 +88,7 @@ class FitProgress:
                 own.data = tensors.get(name, own).to(own.device, copy=True)
         self._numbers, self.num_taken = state["numbers"], state["num_taken"]
         self.load_numbers(self._numbers)
+        self.has_loaded_part = state["has_parts"]
         self._trainer.callback_metrics.update(state["metrics"])
 
     def _stateful(self) -> list[Any]:

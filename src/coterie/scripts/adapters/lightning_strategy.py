@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from coterie.errors import JobError
 from coterie.scripts.adapters.lightning_fit import LightningFit
 from coterie.scripts.adapters.lightning_internals import combine_epoch_metrics, combine_step_metrics
 from coterie.scripts.adapters.lightning_progress import has_own_state
@@ -32,6 +33,11 @@ else:
 UNSUPPORTED_CALLBACKS = {
     *("BatchSizeFinder", "LearningRateFinder", "StochasticWeightAveraging", "ModelPruning")
 }
+LOST_METRICS_ERROR = (
+    "After a failure or a resume, the training metrics of this epoch lack some samples, because "
+    "each agent had added up only its own. Log them with on_epoch=False, and run again with "
+    "--resume. To keep such metrics, start a new run without `loss_reduction`."
+)
 
 
 class TrainingLoader(LoaderProxy):
@@ -154,8 +160,7 @@ class FitHooks:
 
     def on_train_batch_end(self, trainer: Any, *_: object) -> None:
         fit = self.fit
-        if fit.is_current and fit.me.member is not None:
-            fit.epoch_groups.add(fit.me.member.membership.version)
+        fit.follow_holders()
         is_logged = trainer.loggers and trainer.global_step % (trainer.log_every_n_steps or 1) == 0
         may_be_last = trainer.is_last_batch or fit.may_stop_alone  # Lightning logs when it stops
         if fit.part is not None and not fit.steps.is_open and (is_logged or may_be_last):
@@ -166,12 +171,8 @@ class FitHooks:
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         self.fit.part = None
         has_metrics = combine_epoch_metrics(trainer, self._collect_totals)
-        if has_metrics and len(self.fit.epoch_groups) > 1 and self.fit.num_mirrored is None:
-            self.fit.me.warn(
-                f"The agents changed during epoch {trainer.current_epoch}, so the training metrics "
-                "that are logged for that epoch lack the samples of any agent that left."
-            )
-        self.fit.epoch_groups.clear()
+        if has_metrics and self.fit.lacks_samples:
+            raise JobError(LOST_METRICS_ERROR)
         self._find_first()
 
     def _collect_totals(self, totals: Any) -> list[Any]:

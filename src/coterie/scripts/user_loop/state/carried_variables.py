@@ -15,10 +15,28 @@ _LAST_IN_BLOCK = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_", "RAISE", "RERAISE"
 
 
 @functools.cache
-def is_live(code: CodeType, offset: int, name: str) -> bool:
-    """Return whether the code after an offset may read a variable before it assigns to it."""
-    start = next((each.offset for each in _instructions(code) if each.offset > offset), offset)
-    return _is_shared(code, name) or _is_read_first(_instructions(code), start, -1, name)
+def is_live(code: CodeType, offset: int, name: str, counts_sizes: bool = True) -> bool:
+    """Return whether the code after an offset may read a variable before it assigns to it.
+
+    Without `counts_sizes`, `len(x)`, `x.size` and `x.shape` are not reads.
+    """
+    instructions = _instructions(code)
+    if not counts_sizes:
+        instructions = tuple(
+            each._replace(opname="NOP") if _reads_size(instructions, at) else each
+            for at, each in enumerate(instructions)
+        )
+    start = next((each.offset for each in instructions if each.offset > offset), offset)
+    return _is_shared(code, name) or _is_read_first(instructions, start, -1, name)
+
+
+def _reads_size(instructions: Sequence[dis.Instruction], at: int) -> bool:
+    if not re.fullmatch(r"LOAD_(FAST(_BORROW|_CHECK)?|NAME)", instructions[at].opname):
+        return False
+    before, after = instructions[at - 1], instructions[at + 1]
+    if after.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+        return after.argval in ("size", "shape")
+    return before.argval == "len" and "LOAD" in before.opname and "CALL" in after.opname
 
 
 @functools.cache

@@ -18,10 +18,11 @@ from torch.utils.data import DataLoader
 from coterie.errors import CheckpointError
 from coterie.machine.dependencies.torch_internals import tree_leaves
 from coterie.scripts.ranks.restore.assign import MISSING
-from coterie.scripts.ranks.restore.capture import SEPARATOR, SizeLimits, State, child
+from coterie.scripts.ranks.restore.capture import SEPARATOR, SizeLimits, State, child, digest_of
 from coterie.scripts.ranks.restore.generators import GENERATOR_TYPES
 from coterie.scripts.ranks.restore.script_state import readable
 from coterie.scripts.user_loop.proxies import LoaderProxy
+from coterie.scripts.user_loop.state.carried_variables import is_live
 from coterie.scripts.user_loop.state.recent_values import RecentValues
 from coterie.scripts.user_loop.state.script_capture import ScriptAssignment, ScriptCapture
 from coterie.scripts.user_loop.state.script_variables import ScriptVariables, Variable
@@ -30,7 +31,7 @@ from coterie.transport.control.sample_key import SampleKey
 
 FRAMEWORK = ""  # the scope of the variables that a framework keeps
 REGISTERED = "<registered>"
-USER_OBJECTS = ("module", "callbacks")  # within that scope
+USER_OBJECTS = ("module", "callbacks", "metrics")  # within that scope
 MAX_COPIED_BYTES = 256 << 20  # of the first values, to which a replay's changes are set back
 _IGNORED = '["ignored", "", null]'
 # A framework's flags and sums belong to one agent's role or share.
@@ -128,12 +129,19 @@ class ReplayedVariables:
         texts = {text for code, _ in script.sites.values() for text in _texts_in(code)}
         firsts = {id(each()) for each in self.start.identities.values()}
         first_digests = set(map(_digest_in, self.start.nodes.values()))
+        shared = {json.loads(node)[2] for node in new.nodes.values() if node.startswith('["alias"')}
         public, private = State(), State()
         for path, node in new.nodes.items():
             value = present.values[path]
             digest = _digest_in(node)
             is_known = digest and id(value) in firsts and digest in first_digests
             is_state = _root(path) in kept
+            is_alone = digest and not (is_state or is_known or path in shared)
+            if is_alone and _needs_size_only(script, path):
+                zeros = torch.zeros_like(new.tensors[digest], device="cpu")
+                public.nodes[path] = node.replace(digest, name := digest_of(zeros))
+                public.tensors[name] = zeros
+                continue
             is_open = is_known or _is_buffer(path) or (is_state and path in averages)
             part = private if not is_open and _may_hold_samples(value, is_state, texts) else public
             part.nodes[path] = node
@@ -192,7 +200,7 @@ class ReplayedVariables:
 
     def user_objects(self) -> list[object]:
         """Return the script's own objects among those that a framework keeps."""
-        return [value for name, value in self._framework().items() if name in USER_OBJECTS]
+        return [value for name, value in self._framework().items() if name in USER_OBJECTS[:2]]
 
     def changed(self, script: ScriptVariables, present: ScriptCapture, is_own: bool) -> Saved:
         """Describe the variables that later steps use, and that training has changed, by name.
@@ -319,6 +327,12 @@ def _parent(path: str) -> str:
 
 def _digest_in(node: str) -> str:
     return json.loads(node)[2]["digest"] if node.startswith('["tensor"') else ""
+
+
+def _needs_size_only(script: ScriptVariables, path: str) -> bool:
+    scope, name, *inner = path.split(SEPARATOR)
+    site = script.sites.get(scope)
+    return site is not None and not inner and not is_live(*site, name, counts_sizes=False)
 
 
 def _is_buffer(path: str) -> bool:

@@ -150,6 +150,11 @@ class ScriptState:
         if self.files is not None:
             self.files.saved = state.get("files", {})
 
+    @property
+    def has_arrived(self) -> bool:
+        """Whether a peer's variables wait for `end_replay`."""
+        return self._arrived is not None
+
     def drop_arrived(self) -> None:
         """Forget a peer's variables, because they belong to an earlier step."""
         self._arrived = None
