@@ -61,7 +61,7 @@ def with_totals(me, num_epochs=4, plain=False):
             update(model, optimizer, x, y / (1 + step))
             smooth = 0.9 * smooth + size
             shadow.lerp_(model.weight.detach(), 0.3)
-            recent.append(step + len(x) + y.size(0))
+            recent.append(step + min(1, len(x), y.size(0)))  # Sizes are not samples.
         history += [{"mean": meter.total / meter.count, "total": total}, Row(epoch, sum(sizes))]
         history.append(shadow.sum().item())
         if epoch + size < lowest:

@@ -245,7 +245,7 @@ class ScriptAgent(ABC):
         return drawn_loader(get_batch, batch_size)
 
     def register_state(self, **objects: Any) -> None:
-        """Register state of the script that has to survive a failure and a resume.
+        """Register state of the script that Coterie cannot restore by itself.
 
         The objects are saved in the run's checkpoints, and are restored in place on an agent that
         joins late or resumes. Call this before the first epoch::
