@@ -56,8 +56,14 @@ def migrate_lightning_progress(state: State, working_folder: str) -> dict[str, A
 
 def migrate_script_schedules(state: State) -> dict[str, Any]:
     """Complete the state of a script's schedulers. Format 1 saved a single, simpler one."""
-    is_plateau = "num_bad_epochs" in state["inner"]  # Only ReduceLROnPlateau took a value.
-    return {"takes_value": is_plateau, "start": None, "others": [], **state}
+
+    def migrate(part: State) -> dict[str, Any]:
+        is_plateau = "num_bad_epochs" in part["inner"]  # Only ReduceLROnPlateau took a value.
+        # Up to format 5, a schedule advanced with the step, and not with the script's call.
+        is_ahead = part.get("every") == "step"
+        return {"takes_value": is_plateau, "num_calls": 0, "is_ahead": is_ahead, **part}
+
+    return migrate(state) | {"others": [*map(migrate, state.get("others", ()))]}
 
 
 def migrate_script_loop(state: State) -> dict[str, Any]:

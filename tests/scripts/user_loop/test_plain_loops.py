@@ -227,7 +227,7 @@ def test_batches_of_equal_size_need_no_backward_pass_of_their_own(loop, num, sha
 )
 def test_an_exact_run_does_not_guess_which_batches_a_loss_covers(loop, num):
     orders = {"a": [group(1, "a"), *blocks(1, 0, 4, ONLY_A), STOP]}
-    with pytest.raises(JobError, match="Coterie (assumes|cannot tell)"):
+    with pytest.raises(JobError, match=r"Coterie (assumes|cannot tell)"):
         run_agents(training(loop, accumulate=num), orders)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -15,8 +16,10 @@ from torch.optim.lr_scheduler import (
     SequentialLR,
     StepLR,
 )
+from torch.utils.data import DataLoader
 
 from coterie.errors import JobError
+from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.loop import ScriptLoop
 from coterie.scripts.user_loop.steps.schedules import (
     SharedScheduler,
@@ -24,6 +27,8 @@ from coterie.scripts.user_loop.steps.schedules import (
     find_schedulers,
 )
 from coterie.training.user_loop import RoundPlan
+from tests.support.plain_loops import X, initialised, weights_of
+from tests.support.script_threads import failure, late_start
 
 
 def looped() -> tuple[ScriptLoop, torch.optim.Optimizer]:
@@ -64,8 +69,8 @@ def test_a_restored_schedule_continues_from_the_other_member_s() -> None:
     behind = SharedScheduler(StepLR(other, 1, 0.5), other_loop)
     behind.load_state_dict(ahead.state_dict())
     other.load_state_dict(optimizer.state_dict())
-    behind.step()
-    ahead.step()
+    behind.step_by_script()
+    ahead.step_by_script()
     assert behind.inner.get_last_lr() == ahead.inner.get_last_lr() == [0.5**4]
 
 
@@ -103,24 +108,8 @@ def test_a_plateau_is_that_of_the_first_agent_s_losses() -> None:
         SharedScheduler(plateau, loop, agreed.setdefault).take_over()
         for loop.num_epochs, loss in enumerate(own_losses, start=1):
             plateau.step(loss)
-            plateau.step(loss)  # which counts once
         rates.append(rate(optimizer))
     assert rates == [0.25, 0.25]
-
-
-def test_a_newcomer_takes_the_step_of_the_plateau_that_its_state_lacks() -> None:
-    agreed = {"2": 1.0}
-    loop, optimizer = looped()
-    shared = SharedScheduler(
-        ReduceLROnPlateau(optimizer, patience=0, factor=0.5), loop, agreed.setdefault
-    )
-    other = SharedScheduler(ReduceLROnPlateau(looped()[1], patience=0, factor=0.5), loop)
-    loop.num_epochs = 1
-    other.step_by_script(1.0)
-    shared.load_state_dict(other.state_dict())
-    optimizer.param_groups[0]["lr"] = 1.0
-    shared.begin(2)
-    assert rate(optimizer) == 0.5
 
 
 def test_a_plateau_inside_a_pass_is_refused() -> None:
@@ -130,38 +119,54 @@ def test_a_plateau_inside_a_pass_is_refused() -> None:
         SharedScheduler(ReduceLROnPlateau(optimizer), loop).step_by_script(0.5)
 
 
-def test_a_fraction_of_an_epoch_follows_common_steps() -> None:
-    """As in the documentation of torch: `scheduler.step(epoch + i / num_batches)`."""
-    alone = looped()[1]
-    plain = CosineAnnealingWarmRestarts(alone, T_0=2)
+def uneven_schedule(make, call):
+    def train(me):
+        model, optimizer = initialised(nn.Linear(3, 1))
+        scheduler, rates = make(optimizer), []
+        model, optimizer, loader = me.prepare(model, optimizer, DataLoader(X, 8))
+        for epoch in me.epochs(4):
+            for x in loader:
+                loss = (model(x) - 1).square().mean()
+                loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                call(scheduler, len(rates), loss.item(), epoch)
+                rates.append(rate(optimizer))
+        return weights_of(model), rates
+
+    return train
+
+
+def halving(optimizer):
+    return StepLR(optimizer, 1, 0.5)
+
+
+@pytest.mark.filterwarnings("ignore:.*lr_scheduler")
+@pytest.mark.parametrize("scenario", [partial(failure, at=5), partial(late_start, at=6)])
+@pytest.mark.parametrize(
+    ("make", "call"),
+    [
+        (halving, lambda each, step, *_: step % 3 == 2 and each.step()),
+        (halving, lambda each, step, *_: step < 7 and each.step()),
+        (halving, lambda each, step, loss, epoch: epoch > 1 and each.step()),
+        (partial(CosineAnnealingWarmRestarts, T_0=2), lambda each, step, *_: each.step(step / 4)),
+    ],
+    ids=["every third step", "warm-up", "late", "fraction of an epoch"],
+)
+def test_a_schedule_advances_only_when_the_script_calls_it(scenario, make, call):
+    train = uneven_schedule(make, call)
+    for agent in scenario(train):
+        torch.testing.assert_close(agent.result, train(SingleAgent()))
+
+
+def test_a_schedule_that_an_earlier_release_stored_skips_the_call_that_it_includes() -> None:
     loop, optimizer = looped()
-    shared = SharedScheduler(CosineAnnealingWarmRestarts(optimizer, T_0=2), loop, steps_per_epoch=5)
+    schedules = SharedSchedules()
+    schedules.parts.append(part := SharedScheduler(halving(optimizer), loop))
+    stored = {"every": "step", "num_steps": 1, "num_passes": 0}
+    schedules.load_state_dict({"inner": part.inner.state_dict() | {"last_epoch": 1}, **stored})
     loop.is_in_epoch = True
-    for number in range(20):
-        plain.step(number / 5)
-        shared.step()
-        if number % 3 == 0:  # in other steps, this agent has no samples
-            shared.step_by_script(number / 5)
-        assert rate(optimizer) == pytest.approx(rate(alone))
-
-
-def test_several_schedules_have_one_state_that_the_first_release_could_have_written() -> None:
-    def made() -> tuple[SharedSchedules, torch.optim.Optimizer]:
-        loop, optimizer = looped()
-        schedules = SharedSchedules()
-        parts = [StepLR(optimizer, 1, 0.5), ReduceLROnPlateau(optimizer, patience=0)]
-        schedules.parts += [SharedScheduler(part, loop) for part in parts]
-        loop.is_in_epoch = True
-        return schedules, optimizer
-
-    schedules, _ = made()
-    for _ in range(3):
-        schedules.step()
-    schedules.parts[0].step_by_script()
-    state = schedules.state_dict()
-    again, _ = made()
-    again.load_state_dict(state)
-    assert again.state_dict() == state
-    one = {key: state[key] for key in ("inner", "every", "num_steps", "num_passes")}
-    again.load_state_dict(one)
-    assert again.parts[0].inner.get_last_lr() == [0.125]
+    part.step_by_script()
+    schedules.step()
+    part.step_by_script()
+    assert schedules.state_dict()["inner"]["last_epoch"] == 2

@@ -73,7 +73,7 @@ from coterie.scripts.user_loop.steps.whole_batch import (
     gather,
     share_batch_norm,
 )
-from coterie.scripts.user_loop.thread_handoff import EndRequest, LoopRequest, StepRequest
+from coterie.scripts.user_loop.thread_handoff import LoopRequest, StepRequest
 from coterie.scripts.user_loop.weight_watch import note_compiled_call
 from coterie.scripts.user_loop.wrappers import PreparedObjects, wrap_optimizers
 from coterie.scripts.write_watcher import current_watcher, unwatched
@@ -686,7 +686,7 @@ class GroupAgent(ScriptAgent):
             scheduler,
             self._loop,
             lambda key, value: self.agree_on(f"schedule {number}.{key}", value),
-            self._steps_per_epoch,
+            lambda: self._state.is_replaying,
             self.warn,
         )
         self._schedules.parts.append(shared)
@@ -738,10 +738,7 @@ class GroupAgent(ScriptAgent):
         stated = {"max_steps": self.max_steps, "division": loop.first_division}
         ready = learner.ready().model_copy(update={"script_steps": self.script_steps})
         context.send(ready.model_copy(update=stated))
-        request = loop.handoff.start_worker(lambda: self._run_worker(worker))
-        if not isinstance(request, EndRequest):
-            self._schedules.begin(request.data_epoch)
-        return request
+        return loop.handoff.start_worker(lambda: self._run_worker(worker))
 
     def _guard_weights(self, worker: Worker) -> None:
         """Allow local steps only as long as the script trains with them and does nothing else."""

@@ -69,6 +69,7 @@ class LoopState(ScriptState):
         self._epoch_values: dict[str, tuple[int, str]] = {}  # agreed after this many epochs
         self._ended: State | None = None  # a loaded state whose script has run on from there
         self._closing: LoopWatch | None = None  # while the script repeats what that script has run
+        self._had_ended = False  # whether that state was read after this code
         self._refusal: CoterieError | None = None  # for the script's thread to raise
         self.is_own = self._is_prefetched
 
@@ -77,6 +78,10 @@ class LoopState(ScriptState):
         if self._pending is None:
             return False
         return not (self._has_reached_step and self._pending["position"] == IN_REPEATED_STEP)
+
+    @property
+    def is_replaying(self) -> bool:
+        return self._pending is not None or (self._closing is not None and self._had_ended)
 
     @property
     def has_later_weights(self) -> bool:
@@ -201,6 +206,7 @@ class LoopState(ScriptState):
         """Let the script's variables pass through that code again, but hide its other effects."""
         assert self.replayed is not None
         self._ended = None
+        self._had_ended = state["position"] == ENDED
         script = self.variables()
         # Only what the last step has remembered is from that step. Larger tensors are from the end.
         recent = self._recent(script, script.is_live)

@@ -88,6 +88,11 @@ class ScriptState:
         return False
 
     @property
+    def is_replaying(self) -> bool:
+        """Whether the script runs code whose effects the optimizer and schedulers already have."""
+        return False
+
+    @property
     def has_later_weights(self) -> bool:
         """Whether the restored weights are from a later epoch than the script has reached."""
         return False

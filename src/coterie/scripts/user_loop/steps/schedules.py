@@ -22,8 +22,7 @@ Agree = Callable[[str, Any], Any]  # the first agent's value under a key, given 
 PLATEAU_WARNING = (
     "ReduceLROnPlateau receives a different value on each agent, so all agents use the first "
     "agent's value, and the schedule may differ from that of one machine. Pass a validation "
-    "metric, or run with --exact and `--set loss_reduction=other`, so that each agent sees every "
-    "training loss."
+    "metric, or remove the declared reduction, so that each agent sees every training loss."
 )
 
 
@@ -64,11 +63,10 @@ def has_schedule_ended(scheduler: LRScheduler) -> bool:
 
 
 class SharedScheduler:
-    """A scheduler that advances with the run's common steps, or with its epochs.
+    """A scheduler that advances whenever the script calls it, except in steps that do not count.
 
-    If the script first calls it inside an epoch, it advances with every step, and otherwise with
-    every epoch. When the script passes a value, such as a validation loss, the first agent's value
-    is used.
+    A script that returns to a run, or repeats a step, makes calls that its scheduler's state
+    already includes. When the script passes a validation loss, the first agent's value is used.
     """
 
     def __init__(
@@ -76,86 +74,52 @@ class SharedScheduler:
         inner: LRScheduler,
         loop: ScriptLoop,
         agree: Agree = lambda key, value: value,
-        steps_per_epoch: int = 1,
+        is_replaying: Callable[[], bool] = lambda: False,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.inner = inner
         self._loop = loop
         self._warn = warn
         self._agree = agree
-        self._steps_per_epoch = steps_per_epoch
+        self._is_replaying = is_replaying
         self._step_inner = partial(type(inner).step, inner)
-        self._every = ""
-        self._num_steps = 0
-        self._num_epochs = 0
-        self._takes_value = isinstance(inner, ReduceLROnPlateau)
-        self._start: float | None = None  # of a position that the script states after each step
+        self._num_calls = 0
+        self._takes_value = isinstance(inner, ReduceLROnPlateau)  # between epochs
+        self._is_ahead = False  # whether a stored state includes the call that follows its step
 
     def step(self) -> None:
-        """Count a step of the learner, and advance if the schedule is per step."""
-        self._num_steps += 1
-        if self._every == "step":
-            self._advance(self._position())
-
-    def begin(self, data_epoch: int) -> None:
-        """Start at this epoch, and make up for the script's call after the previous epoch.
-
-        A state that was saved at the end of an epoch does not include that call yet.
-        """
-        if not self._every and self._num_steps > 1:
-            self._every = "pass"  # else the script would have called after the first step
-        if self._every == "pass" and self._num_epochs == data_epoch - 1:
-            self._end_epoch(data_epoch, None)
+        """Note a step of the learner."""
+        self._is_ahead = False
 
     def step_by_script(self, value: Any = None) -> None:
-        """Handle the script's call of `step`. The first call decides between steps and epochs."""
-        if not self._every:
-            self._every = "step" if self._loop.is_in_epoch else "pass"
-            if self._every == "step":
-                self._catch_up(value)
-        if self._every == "pass" and self._loop.num_epochs > self._num_epochs:
-            self._end_epoch(self._loop.num_epochs, value)
-
-    def _catch_up(self, value: Any) -> None:
-        if self._takes_value:
-            raise JobError(
-                f"The script calls {type(self.inner).__name__}.step(loss) inside an epoch, where "
-                "each agent sees different batches. Call it after the loop over the loader."
-            )
-        if value is not None:
-            start = float(value) - self._num_steps / self._steps_per_epoch
-            self._start = self._agree("start", start)
-            self._advance(self._position())
+        """Handle the script's call of `step`."""
+        loop = self._loop
+        is_accumulating = loop.accumulate > 1 and loop.is_in_step and loop.has_run_backward
+        if self._is_replaying() or loop.is_idle or is_accumulating:
             return
-        for _ in range(self._num_steps):
-            self._advance()
-
-    def _position(self) -> float | None:
-        """Return the fractional epoch that the script would pass to `step`, if it passes one."""
-        if self._start is None:
-            return None
-        return max(0.0, self._start + self._num_steps / self._steps_per_epoch)
-
-    def _end_epoch(self, num_epochs: int, value: Any) -> None:
-        self._takes_value |= value is not None
-        if self._takes_value and not self._loop.is_over:
-            own, value = value, self._agree(str(num_epochs), value)
-            is_metric = isinstance(self.inner, ReduceLROnPlateau) and not self._loop.is_behind
-            if (
-                is_metric
-                and own is not None
-                and value is not None
-                and not math.isclose(own, value, rel_tol=1e-4)
-            ):
-                self._warn(PLATEAU_WARNING)
-        self._advance(value)
-        self._num_epochs = num_epochs
-
-    def _advance(self, value: Any = None) -> None:
+        if self._is_ahead and loop.is_in_epoch:
+            self._is_ahead = False
+            return
+        self._num_calls += 1
+        self._takes_value |= value is not None and not loop.is_in_epoch
+        if self._takes_value and not loop.is_over:
+            value = self._first_value(value)
         if value is not None:
             self._step_inner(value)
         elif not self._takes_value and not self._has_ended():
             self._step_inner()
+
+    def _first_value(self, own: Any) -> Any:
+        if self._loop.is_in_epoch and not self._loop.mirrors:
+            raise JobError(
+                f"The script calls {type(self.inner).__name__}.step(loss) inside an epoch, where "
+                "each agent sees different batches. Call it after the loop over the loader."
+            )
+        value = self._agree(f"call {self._num_calls}", own)
+        is_comparable = isinstance(self.inner, ReduceLROnPlateau) and None not in (own, value)
+        if is_comparable and not (self._loop.mirrors or math.isclose(own, value, rel_tol=1e-4)):
+            self._warn(PLATEAU_WARNING)
+        return value
 
     def _has_ended(self) -> bool:
         """Return whether to hold the last rate, because this agent may take further steps."""
@@ -174,17 +138,19 @@ class SharedScheduler:
         self.inner.__class__ = type(kind.__name__, (kind,), {"step": step})
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the scheduler's state, and whether it advances per step or per epoch."""
-        counts = {"num_steps": self._num_steps, "num_passes": self._num_epochs}
-        values = {"takes_value": self._takes_value, "start": self._start}
-        return {"inner": self.inner.state_dict(), "every": self._every, **counts, **values}
+        """Return the scheduler's state, and how the script has called it."""
+        return {
+            "inner": self.inner.state_dict(),
+            "num_calls": self._num_calls,
+            "takes_value": self._takes_value,
+            "is_ahead": self._is_ahead,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.inner.load_state_dict(state["inner"])
-        self._every = state["every"]
-        self._num_steps, self._num_epochs = state["num_steps"], state["num_passes"]
+        self._num_calls = state["num_calls"]
         self._takes_value = state["takes_value"]
-        self._start = state["start"]
+        self._is_ahead = state["is_ahead"]
 
 
 class SchedulerProxy:
@@ -209,10 +175,6 @@ class SharedSchedules:
     def step(self) -> None:
         for part in self.parts:
             part.step()
-
-    def begin(self, data_epoch: int) -> None:
-        for part in self.parts:
-            part.begin(data_epoch)
 
     def inner_schedules(self) -> list[tuple[LRScheduler, Callable[[], object]]]:
         """Return each of the script's schedulers, with the function that advances it."""
