@@ -359,7 +359,7 @@ def test_a_member_without_samples_in_a_round_follows_the_schedule(env: Any) -> N
     first, second = scripts.group.vectors()
     assert torch.equal(first, second)
     rates = [worker.learner.optimizer.param_groups[0]["lr"] for worker in scripts.workers()]
-    assert rates[0] == rates[1] == 0.2 / 2**3
+    assert rates[0] == rates[1] == 0.2 / 2**2  # The scripts still wait in their third step.
 
 
 def dropping(*numbers: int, on: tuple[int, ...] = (3, 5, 8)) -> Script:
