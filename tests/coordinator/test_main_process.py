@@ -7,6 +7,7 @@ import pytest
 
 from coterie.coordinator.main_process import summary_notes
 from coterie.transport.control import messages
+from coterie.transport.control.sample_key import SampleKey
 from coterie.transport.control.step_losses import StepLosses, StepPart
 from tests.support.coordinator_harness import SCRIPT_JOB
 
@@ -169,3 +170,11 @@ def test_the_scripts_restart_to_repeat_the_work_of_a_lost_main_process(start, ow
     h.send("b", messages.MainWorkMissed(agent="c", step=8))
     assert h.run.is_model_lost
     assert "on c was lost after step 8" in h.run.failure
+
+
+@pytest.mark.parametrize("share_data", [False, True])
+def test_a_joined_agent_can_read_the_samples_in_a_state_only_with_share_data(start, share_data):
+    run = start("a", share_data=share_data).run
+    run.sample_key = key = SampleKey.generate()
+    assert run.make_welcome("a").sample_key == (key.public, key.private)
+    assert run.make_welcome("b").sample_key == (key.public, key.private * share_data)

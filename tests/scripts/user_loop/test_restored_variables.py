@@ -14,6 +14,8 @@ from torch.testing import assert_close
 
 from coterie.errors import JobError
 from coterie.scripts.user_loop.api import SingleAgent
+from coterie.training.serialization import pack_state, unpack_state
+from coterie.training.snapshot import state_file
 from coterie.transport.control.messages import ChangedVariables, ScriptOutput, SendState
 from coterie.transport.control.sample_key import SampleKey
 from tests.support.plain_loops import X, prepared
@@ -235,3 +237,28 @@ def test_a_resume_stops_if_a_value_has_no_place(tmp_path, start, turn, text):
 
     with pytest.raises(JobError, match=text):
         resume(script("new"), 10, checkpoint(script("old"), 10))
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_a_checkpoint_of_an_earlier_release_resumes_only_with_its_numbers(is_complete):
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        lowest = math.inf
+        for epoch in me.epochs(4):
+            for x, y in loader:
+                update(model, optimizer, x, y)
+            lowest = min(lowest, epoch)
+        return lowest
+
+    files = dict(checkpoint(train, 10))
+    state = unpack_state(files[state_file("a")])
+    script = state["private"]["script"]
+    del script["variables"], script["running"]
+    key = (f"{__name__}.{train.__qualname__}", "lowest")
+    script |= {"counters": [], "results": [(key, False, 0)] * is_complete}
+    files[state_file("a")] = pack_state(state)
+    if is_complete:
+        assert_as_alone(train, resume(train, 10, files))
+    else:
+        with pytest.raises(JobError, match="does not hold `lowest`"):
+            resume(train, 10, files)

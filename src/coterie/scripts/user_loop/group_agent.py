@@ -108,10 +108,6 @@ ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
     "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
 )
-NO_SCRIPT_STATE_ERROR = (
-    "This checkpoint holds no variables of the script, so its counters and moving averages cannot "
-    "be restored. Load the weights in the script, and start a new run."
-)
 LOCAL_GATHER_ERROR = (
     "me.gather needs all agents to compute each step together, which this run's strategy does not "
     "guarantee. Start the run with --exact, or with --strategy all-reduce."
@@ -784,7 +780,7 @@ class GroupAgent(ScriptAgent):
         if self._context.files:
             worker.resume(self._context.files)
             if worker.committed_round and not state.has_missed_steps:
-                raise JobError(NO_SCRIPT_STATE_ERROR)
+                state.known_keys = set()
             state.has_missed_steps = False  # every agent starts from this checkpoint
 
     def _describe_own_loop(self) -> LoopStatus:

@@ -42,9 +42,14 @@ def _reads_size(instructions: Sequence[dis.Instruction], at: int) -> bool:
 @functools.cache
 def is_renewed(code: CodeType, offset: int, name: str) -> bool:
     """Return whether a loop around an offset assigns to a variable, and never carries its value."""
-    stores = [each.offset for each in _instructions(code) if "STORE" in _accesses(each, name)]
-    is_assigned = any(at in loop for loop in loops_around(code, offset) for at in stores)
-    return is_assigned and not is_carried(code, offset, name, is_mutable=True)
+    is_set = any(is_assigned(code, loop, name) for loop in loops_around(code, offset))
+    return is_set and not is_carried(code, offset, name, is_mutable=True)
+
+
+def is_assigned(code: CodeType, loop: range, name: str) -> bool:
+    """Return whether a loop assigns to a variable."""
+    inside = (each for each in _instructions(code) if each.offset in loop)
+    return any("STORE" in _accesses(each, name) for each in inside)
 
 
 @functools.cache
@@ -79,11 +84,10 @@ def is_carried(code: CodeType, offset: int, name: str, is_mutable: bool = False)
     if _is_shared(code, name):
         return True
     instructions = _instructions(code)
-    stores = [each.offset for each in instructions if "STORE" in _accesses(each, name)]
     return any(
         _is_read_first(instructions, loop.start, offset, name)
         for loop in loops_around(code, offset)
-        if is_mutable or any(at in loop for at in stores)
+        if is_mutable or is_assigned(code, loop, name)
     )
 
 

@@ -37,6 +37,10 @@ INDEX_ERROR = (
     "The script cannot continue after a failure or a resume, because its loop over `{name}` does "
     "not reach {value:,} again. Keep the loops of the script as they were, or start a new run."
 )
+UNSAVED_ERROR = (
+    "This checkpoint does not hold {names}, which the script keeps from one epoch to the next. "
+    "Load the weights in the script, and start a new run."
+)
 EXPRESSION_ERROR = (
     "The script cannot continue after a failure or a resume, because line {line} of {file} holds "
     "earlier results while it trains, as `total += train()` does. Assign the result of that call "
@@ -156,6 +160,7 @@ class LoopState(ScriptState):
 
     def begin_step(self, is_new_epoch: bool = False) -> None:
         self._end_closing()
+        self._require_variables()
         state = self._pending
         if state is None:
             super().begin_step(not self._loop.has_stepped)
@@ -167,6 +172,13 @@ class LoopState(ScriptState):
             self._pending = {key: each for key, each in state.items() if key != "before_step"}
             self._pending["is_rewound"] = True
             super().begin_step()
+
+    def _require_variables(self) -> None:
+        """Raise JobError if a checkpoint lacks a number that the script keeps between epochs."""
+        known, self.known_keys = self.known_keys, None
+        if known is not None and (keys := set(self.variables().lasting_numbers()) - known):
+            names = ", ".join(sorted(f"`{name}`" for _, name in keys))
+            raise JobError(UNSAVED_ERROR.format(names=names))
 
     def _end_repetition(self) -> None:
         """Finish the second attempt at an interrupted step."""
@@ -265,6 +277,8 @@ class LoopState(ScriptState):
         """Keep a state until the script has reached its position."""
         state = migrate_script_loop(state)
         self._note_arrival(state)
+        if "variables" not in state and state["step"]:
+            self.known_keys = {key for key, _ in state["assigned"]}
         self._epoch_values |= state["epoch_values"]
         self.loop_starts |= state["loop_starts"]
         self._loaded_epoch = state["step"].get("epoch", -1)

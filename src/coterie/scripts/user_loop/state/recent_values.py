@@ -115,7 +115,14 @@ def _refill(value: Any, content: Any) -> None:
             value.data.copy_(content)
     elif type(content) is int:
         del value[content:]
-    else:
-        owner = value if type(value) in (list, deque, set, *_DICTS) else vars(value)
-        owner.clear()
-        (owner.extend if type(owner) in (list, deque) else owner.update)(content)
+    elif type(value) is list:
+        value[:] = content
+    elif type(value) in (deque, set):
+        value.clear()
+        (value.extend if type(value) is deque else value.update)(content)
+    else:  # A loader's thread may read the dict meanwhile, so it must not be empty.
+        owner = value if type(value) in _DICTS else vars(value)
+        for key in owner.keys() - content.keys():
+            del owner[key]
+        for key, item in content.items():
+            owner[key] = item

@@ -65,6 +65,7 @@ class ScriptState:
         self.is_own: Callable[[str, Any], bool] = lambda root, value: False  # is not restored
         self.files: ReplayedFiles | None = None  # of a queued script
         self.replayed: ReplayedVariables | None = None
+        self.known_keys: set[Key] | None = None  # set if a checkpoint has only these variables
         self.mute = Mute()
         self._thread = threading.get_ident()  # of the script
         self._arrived: State | None = None  # variables that are not assigned yet
@@ -303,9 +304,9 @@ class ScriptState:
         self.has_read_role = False
         self._reported_step = num
         with suppress(CheckpointError), ignoring_reads():
-            names = self.replayed.changed(script, self._capture_all(script), is_own=True)
-            if names.keys() - self._changed:
-                self._changed |= names.keys()
+            changed = self.replayed.changed(script, self._capture_all(script), is_own=True)
+            if changed.keys() - self._changed:
+                self._changed |= changed.keys()
                 self._send(ChangedVariables(names=tuple(sorted(self._changed))))
 
     # -- the end of the run -----------------------------------------------------------------------

@@ -19,7 +19,13 @@ from pathlib import Path
 from types import CodeType, FrameType, SimpleNamespace
 from typing import Any
 
-from coterie.scripts.user_loop.state.carried_variables import is_live, is_renewed, loops_around
+from coterie.scripts.user_loop.state.carried_variables import (
+    is_assigned,
+    is_carried,
+    is_live,
+    is_renewed,
+    loops_around,
+)
 
 MAX_DEPTH = 2  # as in `self.ema.shadow`
 MAX_ENTRIES = 200  # a larger dict holds data
@@ -98,6 +104,16 @@ class ScriptVariables:
     def has_loop(self, scope: str) -> bool:
         """Return whether a function stands within a loop, or the scope is that of a module."""
         return scope not in self.sites or bool(loops_around(*self.sites[scope]))
+
+    def lasting_numbers(self) -> Iterator[Key]:
+        """Yield the numbers that the script's outermost loop updates from turn to turn."""
+        for scope in [each for each in self.sites if self.has_loop(each)][-1:]:
+            code, offset = self.sites[scope]
+            loop = loops_around(code, offset)[0]
+            for name, value in self.scopes[scope][0].items():
+                is_updated = type(value) in (int, float) and is_assigned(code, loop, name)
+                if is_updated and is_carried(code, loop.start, name):
+                    yield scope, name
 
     def again(self) -> ScriptVariables:
         """Return the variables anew, since a function's are only a copy."""
