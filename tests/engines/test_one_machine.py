@@ -55,7 +55,7 @@ def test_a_short_run_sends_only_its_last_state_and_best_weights(costly_copies) -
 
 
 @pytest.mark.parametrize("exact", [True, False])
-def test_an_exact_job_warns_once_of_a_gradient_hook(exact) -> None:
+def test_an_exact_job_refuses_a_gradient_hook(exact) -> None:
     def hooked():
         model = nn.Linear(4, 3)
         model.weight.register_hook(lambda gradient: gradient.clamp(-0.1, 0.1))
@@ -64,7 +64,8 @@ def test_an_exact_job_warns_once_of_a_gradient_hook(exact) -> None:
     samples = TensorDataset(INPUTS, TARGETS)
     learner = replace(setup(), task=Supervised("t", hooked, samples, samples))
     outcome = Simulation(job("auto", 1.0, exact=exact), learner, world()).run(LIMIT_S)
-    assert sum("gradient hook" in each.get("text", "") for each in outcome.events) == exact
+    kinds = [each["kind"] for each in outcome.events if "gradient hook" in each.get("text", "")]
+    assert kinds == ["error"] * exact
 
 
 @pytest.mark.slow

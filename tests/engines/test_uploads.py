@@ -245,4 +245,4 @@ def test_best_weights_that_were_lost_with_an_agent_are_evaluated_again():
     run.finish()
     first, second, _ = (event for event in run.outcome.events if event["kind"] == "scores")
     assert first["metrics"] == second["metrics"]
-    assert "before it had sent the best weights" in str(run.outcome.events)
+    assert "had not sent its best weights" in str(run.outcome.events)

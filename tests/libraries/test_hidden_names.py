@@ -102,6 +102,14 @@ def trainer_methods(module, monkeypatch):
     trainer_patches(adapter, monkeypatch)
 
 
+def trainer_figures(module, _):
+    trainer = SimpleNamespace(current_flos=0, state=SimpleNamespace(), floating_point_ops=len)
+    trainer._total_train_tokens, trainer._metrics = 0, {"train": {}}
+    figures = module.TrainerFigures(trainer)
+    figures.count("abc")
+    assert figures.take() == ({}, {"current_flos": 3})
+
+
 def llama():
     transformers = library("transformers")
     sizes = dict.fromkeys(("vocab_size", "hidden_size", "intermediate_size"), 16)

@@ -162,13 +162,17 @@ fit(max_steps=2, enable_checkpointing=False, callbacks=[Stop()])"""
         ("is_done", "stop(trainer)", False),
     ],
 )
-def test_a_stop_is_agreed_on_or_named(tmp_path, monkeypatch, flag, statement, is_agreed):
+def test_a_stop_is_agreed_on_or_refused(tmp_path, monkeypatch, flag, statement, is_agreed):
     orders, keys = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP), []
     monkeypatch.setattr(GroupAgent, "agree_on", lambda self, key, value: value)
     monkeypatch.setattr(GroupAgent, "collect", lambda self, key, value: keys.append(key) or [value])
-    run_fit(tmp_path, monkeypatch, STOPPING.format(flag=flag, statement=statement), orders)
+    run_fit(
+        tmp_path, monkeypatch, STOPPING.format(flag=flag, statement=statement), orders, num_agents=2
+    )
     assert any(" stop " in key for key in keys) == is_agreed
-    assert ("sets `trainer.should_stop` at train.py:5" in str(orders.sent)) != is_agreed
+    assert (
+        "sets `trainer.should_stop` within an epoch at train.py:5" in str(orders.sent)
+    ) != is_agreed
 
 
 def test_a_stop_by_lightning_itself_causes_no_warning(tmp_path, monkeypatch):

@@ -7,7 +7,15 @@ import pytest
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import DataWarning, SendState, StateChunk
-from tests.support.ordered_scripts import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
+from tests.support.ordered_scripts import (
+    MEMBERSHIP,
+    STOP,
+    Orders,
+    Relaunched,
+    block,
+    offer_epoch,
+    run,
+)
 
 pytest.importorskip("accelerate", reason="nox -s libraries installs it")
 
@@ -64,10 +72,12 @@ def test_a_look_at_a_batch_changes_nothing(outcome, name):
     assert (weight, warnings) == (outcome(*epochs(0, 3))[0], [])
 
 
-def test_a_look_through_a_variable_is_named(outcome):
-    weight, [warning], _ = outcome(*epochs(0, 3), peek="batches = iter(loader)\nx = next(batches)")
-    assert weight == outcome(*epochs(0, 3))[0]
-    assert "train.py:9 (`x = next(batches)`)" in warning
+def test_a_look_through_a_variable_changes_nothing_unless_weights_are_loaded(outcome):
+    peek = "batches = iter(loader)\nx = next(batches)"
+    weight, warnings, _ = outcome(*epochs(0, 3), peek=peek)
+    assert (weight, warnings) == (outcome(*epochs(0, 3))[0], [])
+    with pytest.raises(Relaunched, match="changes its weights after it has looked"):
+        outcome(*epochs(0, 3), peek=f"{peek}\nmodel.bias.data.zero_()")
 
 
 @pytest.mark.parametrize("name", ["best_bias", "max_bias"])

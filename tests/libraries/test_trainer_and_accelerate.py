@@ -71,6 +71,7 @@ def test_a_learning_rate_that_only_the_main_process_changes_is_reported(runs: Ru
             },
         ),
         (TRAINER, {"stream": True, "max_steps": 6, "logging_steps": 3}),
+        (TRAINER, {"stream": True, "max_steps": 6, "gradient_accumulation_steps": 3}),
         (
             TRAINER,
             {
@@ -83,7 +84,17 @@ def test_a_learning_rate_that_only_the_main_process_changes_is_reported(runs: Ru
         (ACCELERATE, {"step_every": 3}),
         (ACCELERATE, {"model": "bert", "scaler": True}),
     ],
-    ids=["classes", "weighted", "single", "grouped", "stream", "saving", "manual", "scaler"],
+    ids=[
+        "classes",
+        "weighted",
+        "single",
+        "grouped",
+        "stream",
+        "uneven",
+        "saving",
+        "manual",
+        "scaler",
+    ],
 )
 def test_the_result_equals_the_plain_one(runs: Runs, script: str, options: dict[str, Any]):
     # These runs would end before the check of their loss allows cuts.

@@ -87,6 +87,13 @@ LIBRARIES = [
         "trainer_methods",
         errors="_save_checkpoint _load_best_model _load_rng_state",
     ),
+    Uses("scripts.adapters.trainer_logs", "trl", "trainer_figures", "_metrics _total_train_tokens"),
+    Uses(
+        "scripts.adapters.trainer_logs",
+        "transformers",
+        "trainer_figures",
+        "_track_num_input_tokens",
+    ),
     Uses("llm.training.attention", "transformers", "packing", "_attn_implementation"),
     Uses("llm.generation.standard_attention", "transformers", "attention", "_attn_implementation"),
     KERAS("torch", "keras_net", errors="_apply _buffers"),

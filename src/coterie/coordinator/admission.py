@@ -29,10 +29,10 @@ from coterie.types import Layout
 
 NUM_RETRIES = 3  # in a row, of a returning agent whose script fails in its set-up
 MAX_PARAMETERS = 1 << 50
-GRADIENT_HOOK_WARNING = (
-    "A parameter has a gradient hook, which sees only one agent's part of the gradient. If the "
-    "hook is not linear, as with clamping, the result differs from that of one machine. In that "
-    "case, move it into the optimizer's step, or train on one agent."
+GRADIENT_HOOK_ERROR = (
+    "A parameter has a gradient hook, which would see only one agent's part of the gradient, so "
+    "the run could not be exact. Move it into the optimizer's step, train on one agent, or remove "
+    "`exact`."
 )
 TASK_MISMATCH = (
     "The model or data on {name} differs from that of the other agents{differs}. Give each "
@@ -120,9 +120,11 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
         _reject_mismatch(run, name, ready, mismatch)
         return
     if run.layout is None:
+        is_shared = run.num_agents > 1 or run.job.agents.remote
+        if ready.has_gradient_hooks and run.job.exact and run.job.script is None and is_shared:
+            run.fail(GRADIENT_HOOK_ERROR)
+            return
         _adopt_task(run, ready)
-        if ready.has_gradient_hooks and run.job.exact and run.job.script is None:
-            run.outbox.log(events.RunWarning(text=GRADIENT_HOOK_WARNING))
     _compare_base_weights(run, name, ready)
     member = membership.members[name]
     member.ready = ready

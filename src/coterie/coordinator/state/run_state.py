@@ -425,9 +425,10 @@ class Run(BaseRun):
         membership.missing.add(name)
         membership.up_to_date.discard(name)
         self.planning.left_out.discard(name)
-        if (awaited := self.results.awaited_best) is not None and awaited.member == name:
-            text = f"{name} was lost before it had sent the best weights, so they may be missing."
-            self.outbox.log(events.RunWarning(text=f"{text} The model will be evaluated again."))
+        awaited = self.results.awaited_best
+        if awaited is not None and awaited.member == name and self.job.script is None:
+            text = f"The model is evaluated again, because {name} had not sent its best weights."
+            self.outbox.log(events.Note(text=text))
         self.results.drop_files_of(name)
         if had_work := self.has_work(name):
             membership.is_aborted = self.results.has_shrunk_since_save = True

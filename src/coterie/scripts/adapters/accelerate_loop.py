@@ -30,16 +30,16 @@ from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.script_batches import Items, ScriptBatches
 from coterie.scripts.adapters.script_sources import locate
 from coterie.scripts.adapters.step_gradient import Part
-from coterie.scripts.adapters.unsupported import script_frames, script_place
+from coterie.scripts.adapters.unsupported import script_frames
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.proxies import gradient_versions
 from coterie.scripts.user_loop.steps.schedules import find_schedulers
 from coterie.tasks.datasets.samples import to_device
 
-PEEK_WARNING = (
-    "The script takes a training batch at {place} (`{code}`) without training on it. That batch "
-    "may hold only this agent's samples, and weights that the script loads afterwards replace the "
-    "run's. To look at a batch, write `next(iter(loader))` outside any loop."
+LATE_WEIGHTS_ERROR = (
+    "The script changes its weights after it has looked at a training batch, when the agents have "
+    "already agreed on them. Load the weights first, or look at the batch with "
+    "`next(iter(loader))` outside any loop."
 )
 BATCH_NORM_OBSTACLE = (
     "batch normalisation would distort the losses of steps that the loop passes over"
@@ -95,7 +95,8 @@ class AccelerateLoop(AcceleratedTraining):
         self._saved_buffers: list[tuple[Tensor, Tensor]] = []
         self._has_left_epoch = self._is_new_epoch = False
         self._barrier_steps = deque[int](maxlen=NUM_CLOSE_BARRIERS)
-        self._peek_warning = _peek_warning()  # until the script trains on its first batch
+        self._has_trained = False  # Until then, the script may only be looking at a batch.
+        self._first_weights: list[str] = []  # checksums, when it received its first batch
 
     @property
     def is_evaluating(self) -> bool:
@@ -133,7 +134,7 @@ class AccelerateLoop(AcceleratedTraining):
             return
         steps = self.steps
         steps.loop.interrupt_if_stopped()
-        if self._peek_warning or self.me.has_run_ended:
+        if not self._has_trained or self.me.has_run_ended:
             return
         if not (steps.is_open or steps.batches.peek(1)):
             return
@@ -156,7 +157,7 @@ class AccelerateLoop(AcceleratedTraining):
 
     def backward(self, loss: Tensor, run: Callable[[Tensor], None]) -> None:
         self._is_trained = True
-        self._peek_warning = ""
+        self._has_trained = True
         self._trains_in_train_mode = any(model.training for model in self._use.models)
         for buffer, saved in self._saved_buffers:
             buffer.data.copy_(saved)
@@ -221,14 +222,14 @@ class AccelerateLoop(AcceleratedTraining):
 
     def _begin_epoch(self, num_skipped: int) -> None:
         if self.has_begun:
-            if self._has_left_epoch and not self._peek_warning:
+            if self._has_left_epoch and self._has_trained:
                 self.steps.leave_epoch()
             self._has_left_epoch = False
             if self.steps.is_open and not self._is_trained:  # the script only looked at a batch
                 self.steps.cancel_step()
                 self._groups = []
-                if self._peek_warning:
-                    self.me.warn(self._peek_warning)
+                if not self._has_trained and self._weight_checksums() != self._first_weights:
+                    raise RealRanksNeeded(LATE_WEIGHTS_ERROR)
             self.steps.begin_epoch(num_skipped)
             self._is_new_epoch = True
             return
@@ -249,6 +250,10 @@ class AccelerateLoop(AcceleratedTraining):
         self._model_loss = ModelLoss(model)
         self.steps.stateful += self._use.registered
         self.me.follows_limit = True
+
+    def _weight_checksums(self) -> list[str]:
+        trained = (p.detach() for p in self.steps.loop.model.parameters() if p.requires_grad)
+        return [repr(each.sum().item()) for each in trained]
 
     def _next_group(self) -> list[Items]:
         """Return the batches up to the next optimizer step, or none at the end of the epoch."""
@@ -276,6 +281,8 @@ class AccelerateLoop(AcceleratedTraining):
         return self._groups[-1]
 
     def _give(self, loader: Any, parts: list[Part]) -> Iterator[Any]:
+        if not (self._has_trained or self._first_weights):
+            self._first_weights = self._weight_checksums()
         is_last_group = not self._repeated and not self.steps.batches.peek(1)
         device = getattr(loader, "device", self.accelerator.device)
         for number, part in enumerate(parts, 1):
@@ -301,24 +308,15 @@ class AccelerateLoop(AcceleratedTraining):
                 raise real_ranks_needed("shared/loop", "it skips or prefetches a batch")
 
 
-def _current_statement() -> tuple[ast.AST, ast.stmt | None]:
-    frame = next(script_frames(), None)
-    return locate(frame.f_code.co_filename, frame.f_lineno) if frame else locate("", 0)
-
-
-def _peek_warning() -> str:
-    _, statement = _current_statement()
-    code = ast.unparse(statement).partition("\n")[0] if statement else "next(batches)"
-    return PEEK_WARNING.format(place=script_place(), code=code)
-
-
 def _is_peeking() -> bool:
     """Return whether the script looks at one batch, and so may still load a checkpoint.
 
     A script that trains on that batch after all is sent to real ranks. Other ways of looking at a
-    batch are noticed afterwards, and cause a warning.
+    batch are noticed afterwards.
     """
-    function, statement = _current_statement()
+    frame = next(script_frames(), None)
+    place = (frame.f_code.co_filename, frame.f_lineno) if frame else ("", 0)
+    function, statement = locate(*place)
     loops = (each for each in ast.walk(function) if isinstance(each, ast.For | ast.While))
     if statement is None or any(statement in ast.walk(loop) for loop in loops):
         return False

@@ -13,6 +13,7 @@ from datetime import timedelta
 from types import ModuleType
 from typing import Any
 
+from coterie.errors import JobError
 from coterie.scripts.adapters.lightning_fit import LightningFit
 from coterie.scripts.adapters.lightning_internals import (
     keep_csv_rows,
@@ -31,9 +32,10 @@ DEVICES_WARNING = (
     "the DataLoader's batch size is the global one. With --script-mode real-ranks, each device has "
     "its own batch, as under torchrun."
 )
-STOP_WARNING = (
-    "The script sets `trainer.should_stop` at {place}, where the agents do not agree on it, so "
-    "some of them may train on. Set it directly in a method of the LightningModule or a callback."
+STOP_ERROR = (
+    "The script sets `trainer.should_stop` within an epoch at {place}, where the agents do not "
+    "agree on it. Set it directly in a method of the LightningModule or a callback, and run the "
+    "script again with --resume."
 )
 _REPLACED_STRATEGIES = ("auto", "ddp", "single_device", "DDPStrategy", "SingleDeviceStrategy")
 
@@ -106,11 +108,11 @@ def _own_loader(_: AdaptedScript, get: Original, trainer: Any) -> Any:
 def _set_attribute(
     script: AdaptedScript, assign: Original, trainer: Any, name: str, value: Any
 ) -> None:
-    """Warn if the script sets `should_stop` at a point where the agents do not synchronise it."""
+    """Refuse a `should_stop` that the agents do not synchronise, since some might train on."""
     if name == "should_stop" and value and is_called_by_script():
         fit = script.state(LightningFit)
-        if fit.has_begun and not fit.may_stop_alone:
-            script.me.warn(STOP_WARNING.format(place=script_place()))
+        if fit.has_begun and not (fit.agrees_on_stop or script.me.is_alone):
+            raise JobError(STOP_ERROR.format(place=script_place()))
     assign(trainer, name, value)
 
 

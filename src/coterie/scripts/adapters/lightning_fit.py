@@ -114,11 +114,17 @@ class LightningFit:
         is_apart = not self.is_current or (self._began_behind and self.steps.is_open)
         return [value] if is_apart else self.steps.collect(topic, value)
 
+    @property
+    def agrees_on_stop(self) -> bool:
+        """Whether the agents compare `trainer.should_stop` now, which costs a round trip."""
+        is_within_epoch = self.trainer.state.fn == "fit" and not self.trainer.is_last_batch
+        return self.may_stop_alone or not is_within_epoch
+
     def agree_on_stop(self) -> None:
         """Stop all agents if one has set `trainer.should_stop`, unless it is in a missed step."""
         if self.has_begun and not self.is_current:
             self.trainer.should_stop = False
-        elif self.may_stop_alone:
+        elif self.has_begun and self.agrees_on_stop:
             self.trainer.should_stop = any(self.collect("stop", bool(self.trainer.should_stop)))
 
     # -- batches ----------------------------------------------------------------------------------

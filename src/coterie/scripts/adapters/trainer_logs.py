@@ -50,7 +50,7 @@ class TrainerFigures:
         self._before = self.counters()
 
     @property
-    def _metrics(self) -> dict[str, list[float]]:
+    def _trl_metrics(self) -> dict[str, list[float]]:
         is_trl = "_total_train_tokens" in self._owners
         return getattr(self._trainer, "_metrics", {}).get("train", {}) if is_trl else {}
 
@@ -70,7 +70,7 @@ class TrainerFigures:
 
     def take(self) -> tuple[dict[str, float], dict[str, float]]:
         """Remove and return the means and the sums that this agent's batches have added."""
-        metrics = self._metrics
+        metrics = self._trl_metrics
         means = {name: sum(each) / len(each) for name, each in metrics.items() if each}
         means.pop(TRL_TOKENS, None)
         metrics.clear()
@@ -93,7 +93,7 @@ class TrainerFigures:
         """Provide the metrics of all agents for the next log."""
         if means:
             metrics = {**means, TRL_TOKENS: self.counters().get("_total_train_tokens", 0)}
-            self._metrics.update({name: [value] for name, value in metrics.items()})
+            self._trl_metrics.update({name: [value] for name, value in metrics.items()})
 
 
 class TrainerLogs:

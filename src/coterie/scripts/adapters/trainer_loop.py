@@ -39,6 +39,7 @@ from coterie.scripts.adapters.trainer_logs import TrainerLogs
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.losses.model_calls import leaving_no_trace
 from coterie.scripts.user_loop.move_obstacles import LoopStatus
+from coterie.scripts.user_loop.steps.step_share import Share
 from coterie.tasks.datasets.samples import to_device
 from coterie.transport.control.messages import ScriptSteps
 
@@ -49,10 +50,6 @@ REPLACED = (
 )
 DECISIONS = tuple(
     f"should_{action}" for action in ("training_stop", "epoch_stop", "save", "evaluate", "log")
-)
-UNEVEN_STREAM_PROBLEM = (
-    "The iterable dataset ends within an accumulated step, so that step differs from the one on a "
-    "single machine. Give the dataset a length, or lower max_steps."
 )
 
 
@@ -68,7 +65,9 @@ class TrainerLoop(AcceleratedTraining):
         self._reporters = Reporters(trainer.callback_handler)
         self._count_targets = trainer.get_batch_samples
         self._iterator: object = None  # the Trainer's own, which is never advanced
-        self._batches: list[Items] = []  # of the open step
+        self._batches: list[Items] = []  # that were last added to the open step
+        self._groups: list[list[Items]] = []  # all batches of the open step, as they were added
+        self._is_uneven = False  # whether a stream has ended within the open step
         self._parts = deque[Part]()
         self._divides_by_targets: bool | None = None  # None until a batch has shown it
         self._plain_log = trainer.log
@@ -99,13 +98,25 @@ class TrainerLoop(AcceleratedTraining):
             self._begin_epoch()
         if not self.steps.batches.peek(1):
             return [], None
-        if self.steps.is_open:
-            self.me.report_inexact(UNEVEN_STREAM_PROBLEM)
-        elif not self.steps.begin_step():
-            self.trainer.control.should_training_stop = True
-            return [], None
-        self._batches = self.steps.batches.take(num_batches)
-        return self._divide()
+        if not self.steps.is_open:
+            self._groups = []
+            self._is_uneven = len(self.steps.batches.peek(num_batches)) < num_batches
+            if not self._begin_step():
+                self.trainer.control.should_training_stop = True
+                return [], None
+        self._groups.append(self.steps.batches.take(num_batches))
+        return self._divide(self._groups[-1])
+
+    def _begin_step(self) -> bool:
+        steps = self.steps
+        is_open = steps.begin_step()
+        self._logs.figures.begin_step()
+        if self._is_uneven and steps.share is not None:
+            # Trainer adds the next pass's batches to this step, and divides each group of losses by
+            # its own targets. No weight of an agent's part can express that, so all compute it all.
+            steps.share = Share(0, 1)
+            steps.gradient.begin(steps.share)
+        return is_open
 
     def training_step(self, train: Original, model: Any, inputs: Any, num_items: Any) -> Any:
         """Train on a part, or return a loss of 0 if this agent has no samples of the batch."""
@@ -123,15 +134,15 @@ class TrainerLoop(AcceleratedTraining):
 
     def step(self) -> None:
         trainer = self.trainer
-        steps = self.steps
         self._logs.record()
         while not self.submit():
-            steps.begin_step()
-            samples, num_items = self._divide()
-            trainer.current_gradient_accumulation_steps = len(samples)
-            for inputs in samples:
-                trainer.training_step(trainer.model_wrapped, inputs, num_items)
-                self._logs.figures.count(inputs)
+            self._begin_step()
+            for group in self._groups:
+                samples, num_items = self._divide(group)
+                trainer.current_gradient_accumulation_steps = len(samples)
+                for inputs in samples:
+                    trainer.training_step(trainer.model_wrapped, inputs, num_items)
+                    self._logs.figures.count(inputs)
             max_norm = trainer.args.max_grad_norm if trainer.args.max_grad_norm > 0 else math.inf
             self.accelerator.clip_grad_norm_(trainer.model.parameters(), max_norm)
             self._logs.record()
@@ -179,7 +190,8 @@ class TrainerLoop(AcceleratedTraining):
         state = TrainerProgress(trainer).state_dict()["callbacks"]
         return LoopStatus(num_left, obstacle, state, trainer.args.output_dir)
 
-    def _divide(self) -> tuple[list[Any], Any]:
+    def _divide(self, batches: list[Items]) -> tuple[list[Any], Any]:
+        self._batches = batches
         # Trainer logs the losses of all agents, so only running statistics need every batch.
         parts = self.steps.divide(self._batches, may_mirror=self.steps.has_batch_norm)
         samples, num_items = self._with_targets([part for part in parts if part.own])
@@ -196,7 +208,6 @@ class TrainerLoop(AcceleratedTraining):
         elif self._divides_by_targets:
             self.steps.gradient.set_num_targets(0.0 if num_items is None else float(num_items))
             parts = parts if self.steps.gradient.weight else [Part(p.batch, ()) for p in parts]
-        self._logs.figures.begin_step()
         self._parts, own = deque(parts), iter(samples)
         nothing = {getattr(self.trainer.model, "main_input_name", "input_ids"): torch.empty(0)}
         return [next(own) if part.own else nothing for part in parts], num_items

@@ -105,7 +105,8 @@ def add_totals(totals: Totals, other: Totals) -> None:
 def _newest(parts: list[StepPart]) -> list[StepPart]:
     """Return parts without overlaps. After a failure, some samples are trained again."""
     kept: list[StepPart] = []
-    for part in sorted(reversed(parts), key=lambda each: -each.group_version):
+    oldest_first = sorted(parts, key=lambda each: each.group_version)
+    for part in reversed(oldest_first):
         for start, stop in [*_gaps(part, kept)]:
             kept.append(part.portion(start, stop, (stop - start) / (part.stop - part.start)))
     return kept
