@@ -11,12 +11,12 @@ from coterie.transport.control.messages import WeightsUsed
 from coterie.transport.control.script_barriers import ScriptBarriers
 from tests.support.coordinator_harness import SCRIPT_JOB
 
-JOB = {**SCRIPT_JOB, "script": {**SCRIPT_JOB["script"], "order": "loader"}, "strategy": "auto"}
+JOB = {**SCRIPT_JOB, "script": {**SCRIPT_JOB["script"], "order": "loader"}}
 
 
-def start(harness, past=(), **stated):
+def start(harness, past=(), strategy="auto", **stated):
     """Start a script on links that are too slow for anything but local steps."""
-    h = harness(**JOB, agents={"local": 3, "use_all": True})
+    h = harness(**JOB | {"strategy": strategy}, agents={"local": 3, "use_all": True})
     h.default_sample_s, h.num_train, h.num_script_epochs = 0.005, 3_200, 100
     h.bytes_per_s = dict.fromkeys(map(frozenset, combinations(h.names, 2)), 100.0)
     restore_division(h.run, past)
@@ -76,6 +76,18 @@ def test_a_use_of_an_agents_own_weights_restarts_the_scripts_without_local_steps
     assert first.run.is_model_lost
     assert first.run.is_restart_planned
     assert not has_local_steps(start(harness, first.events_of("agreed")))
+
+
+def test_a_named_strategy_restarts_once_to_synchronise_after_the_last_step(harness):
+    ended = WeightsUsed(needs_restart=True, last_step=3)
+    first = start(harness, strategy="local-sgd(8)")
+    first.send("a", ended)
+    assert first.run.is_restart_planned
+    second = start(harness, first.events_of("agreed"), strategy="local-sgd(8)")
+    assert second.events_of("block")[0]["every"] == 3
+    second.send("a", ended)
+    assert "--strategy auto" in second.run.failure
+    assert not second.run.is_model_lost
 
 
 def test_rounds_end_where_a_trainer_evaluates_or_saves(harness):

@@ -14,9 +14,15 @@ from pydantic import TypeAdapter, ValidationError
 
 from coterie.config.hidden_secrets import hide_url_secrets
 from coterie.coordinator.decisions.script_steps import may_leave_timed
+from coterie.coordinator.decisions.script_strategies import has_own_loop
 from coterie.coordinator.main_process import release_output, resting_agents
 from coterie.coordinator.rounds.frozen_weights import send_files
-from coterie.coordinator.rounds.local_steps import OBSTACLE_KEY, rule_out_local_steps
+from coterie.coordinator.rounds.local_steps import (
+    LAST_STEP_KEY,
+    OBSTACLE_KEY,
+    end_round_at,
+    rule_out_local_steps,
+)
 from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint, restart_scripts
 from coterie.coordinator.rounds.script_shares import note_barriers, note_division
 from coterie.coordinator.state.run_state import Run
@@ -168,11 +174,14 @@ def _restart_scripts(run: Run, division: messages.BatchDivision) -> None:
 def _handle_used_weights(run: Run, message: messages.WeightsUsed) -> None:
     """End local steps, and restart the scripts if one has ended because it lacked the weights."""
     rule_out_local_steps(run, USED_WEIGHTS)
-    if message.needs_restart and not run.is_done:
-        run.is_restart_planned = True
-        fall_back_to_checkpoint(
-            run, f"All scripts restart without local steps, because {USED_WEIGHTS}"
-        )
+    if run.is_done or not message.needs_restart:
+        return
+    reason = f"All scripts restart without local steps, because {USED_WEIGHTS}"
+    if run.planning.requested_strategy or not has_own_loop(run):
+        end_round_at(run, message.last_step)
+        reason = "All scripts restart, so that the agents synchronise after the script's last step"
+    run.is_restart_planned = True
+    fall_back_to_checkpoint(run, reason)
 
 
 def restore_division(run: Run, past_events: Iterable[Mapping[str, Any]]) -> None:
@@ -183,6 +192,8 @@ def restore_division(run: Run, past_events: Iterable[Mapping[str, Any]]) -> None
             run.progress.batch_division = run.progress.restored_division = division
         if event["key"] == OBSTACLE_KEY:
             run.progress.local_obstacle = event["value"]
+        if event["key"] == LAST_STEP_KEY:
+            run.progress.last_script_step = int(event["value"])
         if run.job.is_queued_script and event["key"].startswith((SharedValue.SET_UP, "logger ")):
             run.progress.shared_values[event["key"]] = event["value"]
 

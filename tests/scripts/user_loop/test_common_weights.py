@@ -97,10 +97,10 @@ def train(read_at=None, break_at=None, strategy="auto"):
     )  # fmt: skip
     orders = [group(1, "ab"), offer(1, 0), block, offer(1, 1), STOP]
     agents = run_agents(script, {"a": orders, "b": orders}, exact=False, strategy=strategy)
-    kinds = messages.WeightsUsed | messages.RunFailed
+    sent = [each for each in agents[0].sent if isinstance(each, messages.WeightsUsed)]
     weights = [value for _, value in events if value != "step"]
     steps = [events.count((name, "step")) for name in "ab"]
-    return [each for each in agents[0].sent if isinstance(each, kinds)], weights, steps
+    return sent, weights, steps
 
 
 def test_all_loops_take_every_step_and_may_use_the_weights_after_an_epoch():
@@ -113,12 +113,10 @@ def test_a_use_at_a_synchronisation_is_reported_and_continues():
     assert (sent, first) == ([messages.WeightsUsed(needs_restart=False)], second)
 
 
-@pytest.mark.parametrize("use", ["read_at", "break_at"])
-def test_a_script_restarts_before_it_uses_its_own_weights(use):
-    assert train(**{use: 2}) == ([messages.WeightsUsed(needs_restart=True)], [], [2, 2])
+def test_a_script_restarts_before_it_uses_its_own_weights():
+    assert train(read_at=2) == ([messages.WeightsUsed(needs_restart=True)], [], [2, 2])
 
 
-def test_a_named_strategy_fails_if_the_script_ends_within_a_round():
-    (failure,), weights, _ = train(read_at=1, break_at=2, strategy=LOCAL)
-    assert len(weights) == 2
-    assert "--strategy auto" in failure.reason
+def test_a_named_strategy_allows_separate_weights_but_not_at_the_end():
+    sent, weights, _ = train(read_at=1, break_at=2, strategy=LOCAL)
+    assert (sent, len(weights)) == ([messages.WeightsUsed(needs_restart=True, last_step=2)], 2)

@@ -24,16 +24,21 @@ def local_steps_obstacle(run: Run) -> str:
     return run.progress.local_obstacle or max(stated, default="")
 
 
-def suits_loop(run: Run, strategy: Strategy) -> bool:
+def agrees_after_rounds(strategy: Strategy) -> bool:
     """Return whether all loops take the same steps, and have the same weights after each round."""
+    lags = strategy.overlap or strategy.num_fragments > 1 or not strategy.exchange.has_consensus
+    return has_equal_steps(strategy) and not lags
+
+
+def suits_loop(run: Run, strategy: Strategy) -> bool:
+    """Return whether `auto` may give a script this strategy."""
     if strategy.has_common_steps:
         return has_equal_steps(strategy)
     division = run.batch_division
     has_whole_batches = strategy.is_timed and strategy.own_batch == run.job.batch
     if division and division.cuts in ("untested", "never") and not has_whole_batches:
         return False
-    lags = strategy.overlap or strategy.num_fragments > 1 or not strategy.exchange.has_consensus
-    return has_equal_steps(strategy) and not (lags or local_steps_obstacle(run))
+    return agrees_after_rounds(strategy) and not local_steps_obstacle(run)
 
 
 def with_script_reasons(run: Run, decision: Decision) -> Decision:

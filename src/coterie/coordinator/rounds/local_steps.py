@@ -5,12 +5,19 @@ from __future__ import annotations
 import math
 
 from coterie.coordinator.decisions.script_steps import is_between_steps, script_barriers
-from coterie.coordinator.decisions.script_strategies import has_own_loop
+from coterie.coordinator.decisions.script_strategies import agrees_after_rounds, has_own_loop
 from coterie.coordinator.state.run_state import Run
+from coterie.errors import TrainingError
 from coterie.runs.log import events
 from coterie.sync.parser import parse
 
 OBSTACLE_KEY = "local steps obstacle"
+LAST_STEP_KEY = "last step of the script"
+UNSHARED_END_ERROR = (
+    "The script has left its loop between two synchronisations of {strategy}, so its weights do "
+    "not match the steps that it has counted. Run it again with --resume and --strategy auto, or "
+    "end it with --set until.steps=N."
+)
 NUM_SINGLE_ROUNDS = 2  # in a block
 
 
@@ -19,6 +26,16 @@ def rule_out_local_steps(run: Run, obstacle: str) -> None:
     if not (run.progress.local_obstacle or run.planning.requested_strategy):
         run.progress.local_obstacle = run.planning.replan_cause = obstacle
         run.outbox.log(events.Agreed(key=OBSTACLE_KEY, value=obstacle))
+
+
+def end_round_at(run: Run, last_step: int) -> None:
+    """Have restarted scripts synchronise after their last step, or raise TrainingError."""
+    strategy = run.planning.strategy
+    assert strategy is not None
+    is_possible = last_step and agrees_after_rounds(strategy) and not strategy.is_timed
+    if not is_possible or run.progress.last_script_step == last_step:
+        raise TrainingError(UNSHARED_END_ERROR.format(strategy=strategy))
+    run.outbox.log(events.Agreed(key=LAST_STEP_KEY, value=str(last_step)))
 
 
 def needs_single_steps(run: Run) -> bool:
@@ -37,14 +54,17 @@ def needs_single_steps(run: Run) -> bool:
 
 
 def steps_until_barrier(run: Run) -> float:
-    """Return how many more steps may be issued before the script is known to evaluate or save."""
+    """Return how many more steps may be issued before the script evaluates, saves or ends."""
+    progress = run.progress
     strategy = run.planning.strategy
-    barriers = script_barriers(run)
-    if barriers is None or strategy is None or not strategy.has_local_steps:
+    if strategy is None or not strategy.has_local_steps:
         return math.inf
-    stated = run.progress.script_steps
-    step = run.progress.ledger.num_issued_steps + (stated.first if stated else 0)
-    return min((num - step % num for num in barriers.interval_steps), default=math.inf)
+    num_issued = progress.ledger.num_issued_steps
+    step = num_issued + (progress.script_steps.first if progress.script_steps else 0)
+    barriers = script_barriers(run)
+    distances = [num - step % num for num in (barriers.interval_steps if barriers else ())]
+    distances.append(progress.last_script_step - num_issued)
+    return min((each for each in distances if each > 0), default=math.inf)
 
 
 def has_lost_local_steps(run: Run) -> bool:

@@ -85,6 +85,7 @@ class TrainingProgress:
         self.changed_variables: dict[str, set[str]] = {}  # of a script, by agent
         self.restored_division: BatchDivision | None = None  # for which the scripts have restarted
         self.local_obstacle = ""  # what the scripts have done that rules out local steps
+        self.last_script_step = 0  # if the scripts have restarted after they had ended there
         self.num_local_rounds = 0  # that this coordinator has issued
         self.has_script_raised = False
         self.script_shares: dict[str, int] = {}  # of the newest block

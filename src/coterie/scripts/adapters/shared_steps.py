@@ -52,10 +52,6 @@ AHEAD_ERROR = (
     "The script has reached step {own:,}, but the run continues from step {requested:,}. Resume "
     "either the run with --resume, or the script from its own checkpoint in a new run."
 )
-OTHER_STEPS_ERROR = (
-    "The script leaves timed rounds after {own:,} steps, but the agents have trained the samples "
-    "of {trained:,} steps. Run it again with --resume and --strategy auto."
-)
 PLAIN_BACKWARD_ERROR = (
     "The script calls loss.backward() itself instead of leaving that to its framework, which "
     "shared batches do not support."
@@ -357,10 +353,8 @@ class SharedSteps:
 
     def _check_trained_steps(self) -> None:
         """Keep the script from continuing with the weights of another step than it has counted."""
-        if not (self._may_meet() and self.is_first and abs(self.num_untrained) > 1):
-            return
-        trained = self.number - self.num_untrained
-        self._me.common_weights.restart(OTHER_STEPS_ERROR.format(own=self.number, trained=trained))
+        if self._may_meet() and self.is_first and abs(self.num_untrained) > 1:
+            self._me.common_weights.restart()
 
     @property
     def num_untrained(self) -> int:

@@ -9,13 +9,7 @@ from coterie.agents.group.worker import Worker
 from coterie.scripts.user_loop.loop import ScriptLoop
 from coterie.scripts.user_loop.thread_handoff import LoopRequest, StepRequest
 from coterie.scripts.user_loop.weight_watch import WeightWatch
-from coterie.transport.control.messages import RunFailed, WeightsUsed, WireMessage
-
-UNSHARED_END_ERROR = (
-    "The script has left its loop between two synchronisations of local steps, so its weights lack "
-    "the last steps of the other agents. Run it again with --resume and --strategy auto, or end it "
-    "with --set until.steps=N."
-)
+from coterie.transport.control.messages import WeightsUsed, WireMessage
 
 
 class CommonWeights:
@@ -32,11 +26,10 @@ class CommonWeights:
         self._loop = loop
         self._worker = worker
         self._send = send
-        self._is_free = is_auto and not worker.learner.needs_closure  # which needs local steps
         self._watch = WeightWatch(loop.model, self._note_read)
         self._has_reported = False
         self.is_planned: Callable[[], bool] = lambda: False  # whether a round must end here
-        if self._is_free:
+        if is_auto and not worker.learner.needs_closure:  # which leaves no other strategy
             loop.handoff.before_answer = self._watch.stop
             loop.handoff.after_answer = self._resume_watch
 
@@ -45,14 +38,12 @@ class CommonWeights:
         self._watch.stop()
         is_in_round = isinstance(self._loop.request, StepRequest) and self._loop.has_stepped
         if is_in_round and self._has_own_weights():
-            self.restart(UNSHARED_END_ERROR)
+            self._send(WeightsUsed(needs_restart=True, last_step=self._worker.learner.num_steps))
+            self._loop.abandon()
 
-    def restart(self, error: str) -> NoReturn:
-        """End the script here, and have the run continue from a checkpoint without local steps.
-
-        If the run has to keep its strategy, it fails with the error instead.
-        """
-        self._send(WeightsUsed(needs_restart=True) if self._is_free else RunFailed(reason=error))
+    def restart(self) -> NoReturn:
+        """End the script here, and have the run continue from a checkpoint without local steps."""
+        self._send(WeightsUsed(needs_restart=True))
         self._loop.abandon()
 
     def _resume_watch(self, request: LoopRequest) -> None:
@@ -66,7 +57,7 @@ class CommonWeights:
         if self._loop.is_behind:  # Its output is hidden, and its files are protected.
             return
         if self._has_own_weights():
-            self.restart(UNSHARED_END_ERROR)
+            self.restart()
         if not (self._has_reported or self.is_planned()):
             self._has_reported = True
             self._send(WeightsUsed(needs_restart=False))

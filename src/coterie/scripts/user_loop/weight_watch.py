@@ -17,15 +17,13 @@ from torch import Tensor, nn
 
 from coterie.machine.dependencies.torch_internals import tree_leaves
 
-# These functions and attributes do not read a parameter's values.
+# These functions do not read a parameter's values.
 METADATA = frozenset(
     {
-        *("grad", "grad_fn", "requires_grad", "requires_grad_", "is_leaf", "register_hook"),
-        *("shape", "size", "ndim", "dim", "numel", "nelement", "stride", "is_contiguous"),
-        *("dtype", "element_size", "nbytes", "is_floating_point", "is_complex", "layout"),
-        *("device", "get_device", "is_cpu", "is_cuda", "is_meta", "is_sparse", "data_ptr"),
+        *("size", "dim", "numel", "nelement", "stride", "is_contiguous", "__len__", "__hash__"),
+        *("element_size", "is_floating_point", "is_complex", "get_device", "data_ptr"),
         *("zeros_like", "ones_like", "empty_like", "new_zeros", "new_ones", "new_empty"),
-        *("__hash__", "__len__", "_version"),
+        *("requires_grad_", "register_hook", "__set__"),
     }
 )
 # Only the script's thread has a value, so the worker and its senders are never watched.
@@ -57,16 +55,17 @@ class _Watched(nn.Parameter):
     ) -> Any:
         result = Tensor.__torch_function__(function, (), args, kwargs)  # type: ignore[no-untyped-call]
         watch = _active.get()
-        if watch is not None and _name_of(function) not in METADATA:
+        if watch is not None and _reads_values(function, result):
             outputs = (each for each in tree_leaves(result) if isinstance(each, Tensor))
             is_recorded = torch.is_grad_enabled() and any(each.requires_grad for each in outputs)
             watch.note_use(tree_leaves((args, kwargs)), is_recorded)
         return result
 
 
-def _name_of(function: Any) -> str:
-    is_attribute = function.__name__ in ("__get__", "__set__")
-    return str(getattr(function.__self__, "__name__", "") if is_attribute else function.__name__)
+def _reads_values(function: Any, result: object) -> bool:
+    if function.__name__ == "__get__":  # such as `data` or `shape`
+        return isinstance(result, Tensor) and function.__self__ is not Tensor.grad
+    return function.__name__ not in METADATA
 
 
 def note_compiled_call(model: nn.Module, inputs: object) -> None:

@@ -482,6 +482,7 @@ class WeightsUsed(WireMessage):
 
     kind: Literal["weights-used"] = "weights-used"
     needs_restart: bool  # whether the weights were not the common ones, so that the script ended
+    last_step: Count = 0  # after which it has ended by itself
 
 
 class DataWarning(WireMessage):
