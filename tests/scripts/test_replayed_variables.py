@@ -2,6 +2,7 @@
 
 import itertools
 import logging
+from collections.abc import Collection
 from types import SimpleNamespace
 
 import pytest
@@ -81,3 +82,13 @@ def test_only_an_agent_with_the_key_can_read_samples(key):
         assert second.values["rows"][0].equal(secret)
     assert outcome.withheld == ([] if key.private else ["`rows`"])
     assert outcome.inexact == ([] if key.private else ["`rows`", "`texts`"])
+
+
+def test_saving_does_not_advance_a_progress_bar():
+    class Bar(Collection):
+        __module__ = "tqdm.std"
+        __len__ = __iter__ = __contains__ = None
+
+    script = Script()
+    script.values["bar"] = Bar()
+    assert Script().restore(script.save()).lost == []

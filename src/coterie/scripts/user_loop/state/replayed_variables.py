@@ -18,7 +18,14 @@ from torch.utils.data import DataLoader
 from coterie.errors import CheckpointError
 from coterie.machine.dependencies.torch_internals import tree_leaves
 from coterie.scripts.ranks.restore.assign import MISSING
-from coterie.scripts.ranks.restore.capture import SEPARATOR, SizeLimits, State, child, digest_of
+from coterie.scripts.ranks.restore.capture import (
+    SEPARATOR,
+    SEQUENCES,
+    SizeLimits,
+    State,
+    child,
+    digest_of,
+)
 from coterie.scripts.ranks.restore.generators import GENERATOR_TYPES
 from coterie.scripts.ranks.restore.script_state import readable
 from coterie.scripts.user_loop.proxies import LoaderProxy
@@ -345,7 +352,7 @@ def _may_hold_samples(value: Any, is_kept: bool, texts: set[str]) -> bool:
         return value.ndim > 0 and not (is_kept and value.shape == (1,))
     if isinstance(value, str):
         return value not in texts
-    if isinstance(value, Collection) and not isinstance(value, Mapping):
+    if isinstance(value, SEQUENCES):
         items = [each for each in value if isinstance(each, str | int | float)]
         has_text = any(isinstance(each, str) and each not in texts for each in items)
         return len(items) == len(value) > 0 and (has_text or not is_kept)
