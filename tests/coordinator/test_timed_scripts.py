@@ -72,6 +72,7 @@ def test_a_hand_written_loop_trains_one_whole_batch_in_each_step(harness):
     h = start(harness, LONG | {"is_hand_written": True}, TIMED)
     h.run_until(lambda: h.run.progress.queues.num_waiting)
     assert set(h.run.progress.queues.shares.values()) == {h.run.job.batch}
+    assert h.run.planning.strategy.own_batch == h.run.job.batch
 
 
 def test_auto_gives_no_agent_a_larger_batch_than_the_scripts_own(harness):

@@ -38,6 +38,7 @@ from coterie.coordinator.decisions.timed_support import (
     suits_script,
     timed_refusal,
     with_fixed_rounds_reason,
+    with_loop_batch,
 )
 from coterie.coordinator.main_process import required_agent, resting_agents
 from coterie.coordinator.owners import add_owners, assign_owners, log_owners
@@ -177,7 +178,7 @@ def _make_decision(run: Run, world: World, cause: str) -> Decision:
     if kept and requested and not requested.is_timed:
         requested = kept
     if requested is not None:
-        reachable = with_reachable_quorum(requested, len(world.devices))
+        reachable = with_reachable_quorum(with_loop_batch(run, requested), len(world.devices))
         _check_optimizer_needs(run, reachable)
         if run.job.deterministic:
             speeds = run.job.agents.speeds

@@ -20,7 +20,8 @@ from coterie.coordinator.state.run_state import Run
 from coterie.planner.cost.local_progress import planned_steps
 from coterie.planner.cost.timed_rounds import MIN_LONG_RUN_STEPS
 from coterie.sync.parser import parse
-from coterie.sync.strategy import Strategy
+from coterie.sync.strategy import Strategy, chain
+from coterie.sync.transforms import Timed
 from coterie.transport.control.script_barriers import ScriptBarriers
 from coterie.world import Decision
 
@@ -102,6 +103,15 @@ def queue_batches(run: Run, shares: Mapping[str, int]) -> Mapping[str, int]:
     """
     barriers = script_barriers(run)
     return dict.fromkeys(shares, run.job.batch) if barriers and barriers.is_hand_written else shares
+
+
+def with_loop_batch(run: Run, requested: Strategy) -> Strategy:
+    """Return timed rounds with the batch size that `queue_batches` gives, so that it is priced."""
+    barriers = script_barriers(run)
+    if not (requested.is_timed and barriers and barriers.is_hand_written):
+        return requested
+    parts = requested.transforms
+    return chain(*(replace(p, batch=run.job.batch) if isinstance(p, Timed) else p for p in parts))
 
 
 def with_fixed_rounds_reason(run: Run, decision: Decision) -> Decision:
