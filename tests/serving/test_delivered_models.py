@@ -20,6 +20,7 @@ from tests.support.delivered import (
     best_metrics,
     check_row,
     command,
+    served,
     train,
     write_images,
     write_rows,
@@ -238,3 +239,103 @@ def test_two_agents_with_batch_norm(strategy):
     check_row("own", best_metrics(summary), held_out, without=GRAPHS)
     last = held_out.score(coterie.load("own", "latest")(held_out.inputs("own")))
     assert last == pytest.approx(summary["metrics"], rel=1e-4)
+
+
+SENSORS = """
+import torch
+from torch import nn
+
+
+def rows(seed=0):
+    x = torch.randn(40, 4, generator=torch.Generator().manual_seed(seed))
+    return torch.utils.data.TensorDataset(100 + 20 * x, (x.sum(1) > 0).long())
+
+
+def prepare(x):
+    return (x - 100) / 20
+
+
+def collate(samples):
+    x, y = torch.utils.data.default_collate(samples)
+    return prepare(x), y
+
+
+def predict(model, batch):
+    return model(prepare(batch[0])), batch[1]
+
+
+def linear():
+    return nn.Linear(4, 2)
+
+
+class Annealed(nn.Linear):
+    def __init__(self, scale=1.0):
+        super().__init__(4, 2)
+        self.scale = scale
+
+    def forward(self, x):
+        self.scale = 0.01 if self.training else self.scale
+        return super().forward(x * self.scale)
+
+
+def restored():
+    return Annealed(0.01)
+
+
+class Noisy(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 2)
+        self.noise = torch.Generator()
+
+    def forward(self, x):
+        return super().forward(x * torch.rand(4, generator=self.noise))
+"""
+
+
+def train_on_sensors(model="linear", agents=1, **task):
+    """Train on rows without a transform, and write the held-out ones into held.csv."""
+    Path("zoo.py").write_text(SENSORS)
+    import zoo
+
+    lines = (",".join(map(str, [*x.tolist(), int(y)])) for x, y in zoo.rows(1))
+    Path("held.csv").write_text("\n".join(["a,b,c,d,label", *lines]))
+    test = {"call": "zoo:rows", "with": {"seed": 1}}
+    task = {"model": f"zoo:{model}", "train": "zoo:rows", "test": test, **task}
+    return train_own(task, until={"epochs": 2}, agents=agents)
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+@pytest.mark.parametrize("key", ["collate", "predict"])
+def test_preprocessing_of_numbers_outside_the_dataset(key, is_recorded):
+    printed = train_on_sensors(**{key: f"zoo:{key}"})["best"][0]["value"]
+    if not is_recorded:  # as in a run of an earlier release
+        log = Path("runs/own/events.jsonl")
+        log.write_text(log.read_text().replace('"changed_by"', '"changed_xx"'))
+    for line in ("evaluate own held.csv", "predict own held.csv"):
+        with pytest.raises(
+            Refused, match=f"^The `{key}` of own changes the input.*--use transform"
+        ):
+            command(line)
+    with pytest.raises(coterie.JobError, match=key), served("own"):
+        pass
+    found = command("evaluate own held.csv --use transform=zoo:prepare --use content=numbers")
+    assert found["test_loss"] == pytest.approx(printed, rel=1e-5)
+    command("evaluate own held.csv --use raw=true")
+    command("export own --to safetensors")
+
+
+@pytest.mark.parametrize(
+    "agents", [1, pytest.param(2, marks=[pytest.mark.slow, pytest.mark.processes])]
+)
+def test_state_that_no_checkpoint_holds(agents):
+    summary = train_on_sensors("Annealed", agents)
+    assert "gives other outputs" in " ".join(summary["screen"].split())
+    with pytest.raises(Refused, match="Register that state as a buffer"):
+        command("evaluate own held.csv")
+    found = command("evaluate own held.csv --model zoo:restored")
+    assert found["test_loss"] == pytest.approx(summary["best"][0]["value"], rel=1e-5)
+
+
+def test_a_random_model_is_delivered():
+    train_on_sensors("Noisy")
+    command("evaluate own held.csv")

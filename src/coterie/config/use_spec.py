@@ -47,7 +47,8 @@ class UseSpec(JobSection):
     the data."""
     raw: bool = False
     """Whether the outputs of the network are returned instead of a policy's actions or a language
-    model's text."""
+    model's text. A model whose `collate` or `predict` changes its inputs then reads them in that
+    changed form."""
     max_tokens: PositiveInt | None = None
     """The maximum number of tokens that a language model generates for a text. The default is 512
     with a chat template and 64 without one. An encoder-decoder has its own limit, or else 512."""

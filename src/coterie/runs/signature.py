@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, ConfigDict, Field, FiniteFloat, ValidationError
 
 from coterie.config.chat_options import TemplateOptions
+from coterie.config.fields import omitted_if_none
 from coterie.runs.folder.find_run import EVENTS_FILE
 
 SIGNATURE_EVENT = "signature"
@@ -51,6 +52,9 @@ class Signature(_Part):
     # The kind of input that the test data's `transform` takes, or "" without a transform.
     content: Literal["", "numbers", "text", "image"] = ""
     raw_shape: Shape = ()  # only for numbers
+    # The task's function that changes the inputs of its samples. It is None if the task has none,
+    # or if an earlier release has not measured it.
+    changed_by: Literal["", "collate", "predict"] | None = None
     is_chat: bool = False  # whether a language model was trained with a chat template
     template_options: TemplateOptions = {}  # those of the job, and those chosen for the data
     # The mean length of a language model's training examples, and 0 for other models.
@@ -59,6 +63,8 @@ class Signature(_Part):
     processor_files: Annotated[dict[Name, Name], Field(max_length=1000)] = {}
     # The tensors that a user's model holds outside its state dict.
     unstored_weights: Annotated[dict[Name, Checksum], Field(max_length=MAX_UNSTORED)] = {}
+
+    _serialize = omitted_if_none("changed_by")
 
 
 def checksums_agree(before: Sequence[float], now: Sequence[float]) -> bool:

@@ -263,7 +263,10 @@ class ServeOptions(SplitOptions):
 
     def open_model(self, source: str, runs: Path) -> OpenedModel:
         """Load the trained model under the name that it is served with."""
+        from coterie.serving.inputs.preprocessing import require_preprocessing
+
         opened = super().open_model(source, runs)
+        require_preprocessing(opened)
         return replace(opened, name=self.name) if self.name else opened
 
     def open_models(self, sources: Sequence[str], runs: Path) -> OpenedModel:

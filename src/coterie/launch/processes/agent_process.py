@@ -75,6 +75,7 @@ from coterie.machine.limits.input_workers import limit_input_workers
 from coterie.machine.limits.resources import granted_cores
 from coterie.machine.network.addresses import address_towards, format_host_port
 from coterie.machine.processes.parent_process import ProcessWatchdog
+from coterie.runs.folder.delivery import is_checked
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
 from coterie.runs.log.event_text import printable
 from coterie.scripts.agent_folder import AgentFolder
@@ -317,11 +318,21 @@ def _train(
         data = data_access(job, name, client, connect, executor, _may_read_data(settings, job))
         has_data = not forwarder or OWN_MACHINE_VARIABLE in os.environ
         with errors_on_screen(client.send), nullcontext(executor) if has_data else data as execute:
-            return _run_job(job, joined, execute, learner)
+            return _run_job(job, joined, execute, learner, _own_run_folder(settings))
+
+
+def _own_run_folder(settings: JoinSettings) -> Path | None:
+    """Return the run folder, which holds the key, if the run has started this agent beside it."""
+    is_own = not settings.forwarder_endpoint
+    return settings.key.parent if is_own and isinstance(settings.key, Path) else None
 
 
 def _run_job(
-    fields: dict[str, Any], joined: _Joined, execute: Execute, learner: ModelLearner | None
+    fields: dict[str, Any],
+    joined: _Joined,
+    execute: Execute,
+    learner: ModelLearner | None,
+    checked_run: Path | None,
 ) -> tuple[str, bool]:
     hello = joined.hello
     files = joined.files
@@ -366,7 +377,12 @@ def _run_job(
         raise AgentFailed(worker.raised_reason)
     if worker.failure is not None and is_disk_full(worker.failure):
         raise worker.failure
-    return _checked_end(client, reason), worker.should_rejoin
+    reason = _checked_end(client, reason)
+    if checked_run and is_checked(job) and not (worker.should_rejoin or worker.failure):
+        from coterie.serving.loading.delivery import check_delivery
+
+        check_delivery(checked_run, worker.learner.task, worker.learner.model)
+    return reason, worker.should_rejoin
 
 
 def _refuse(client: ControlClient, error: CoterieError) -> str:

@@ -67,6 +67,11 @@ from coterie.runs.checkpoints.staged_files import (
     cleared_staging_folder,
     is_staging,
 )
+from coterie.runs.folder.delivery import (
+    NOT_REPRODUCED,
+    is_checked,
+    is_undeliverable,
+)
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.requests import take_request
@@ -98,6 +103,7 @@ if TYPE_CHECKING:  # A run imports these coordinators only if it needs them.
 TICK_S = 0.1
 MIN_PAUSE_S = 1.0  # between two ticks, after which this process was asleep or busy
 HEARTBEAT_S = 2.0
+CHECK_TIMEOUT_S = 30.0  # for the check of the delivered model
 LATE_DRILL_WARNING = "The run ended before `drill` had killed an agent. Lower `drill.at`."
 ENDLESS_DRILL_WARNING = (
     "`drill` kills no agent, because the length of this run is unknown. Set `until.steps`, "
@@ -201,6 +207,7 @@ class CoordinatorProcess:
                 self._recorder.await_space()
                 self._finish_backup()
                 self._await_script_exits(wakeup_socket)
+                self._await_delivery_check()
                 self._collect_script_files()
             return self._finish()
 
@@ -234,6 +241,21 @@ class CoordinatorProcess:
             if name == run.main_agent and not run.failure:
                 show_late_output(self._run_folder / f"{name}.log", self._recorder.log)
             warn_of_late_errors(self._run_folder / f"{name}.log", self._recorder.log)
+
+    def _await_delivery_check(self) -> None:
+        """Let the local agents compare the delivered model with their own before they are ended."""
+        run = self.coordinator.run
+        is_here = self.job.engine.kind == "local" and is_checked(self.job)
+        if not is_here or run.failure or run.stop_reason == INTERRUPTED:
+            return
+        deadline_s = time.monotonic() + CHECK_TIMEOUT_S
+        while any(map(run.has_final_weights, self._agents.running_agents())):
+            if self._recorder.is_interrupted or time.monotonic() > deadline_s:
+                break
+            mark_alive()
+            time.sleep(TICK_S / 5)
+        if is_undeliverable(self._run_folder):
+            self._recorder.warn(NOT_REPRODUCED)
 
     def _collect_script_files(self) -> None:
         run = self.coordinator.run

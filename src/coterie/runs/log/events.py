@@ -117,6 +117,8 @@ class ModelSignature(Record, kind="signature"):
     """What a sample is before its transform: "numbers", "text", "image" or ""."""
     raw_shape: Sequence[int]
     """The shape of a numeric sample before its transform."""
+    changed_by: str = OPTIONAL
+    """The task's own function that changes the inputs: "collate", "predict" or "" for neither."""
     is_chat: bool = OPTIONAL
     """Whether a language model is trained with a chat template."""
     template_options: Mapping[str, Any] = OPTIONAL

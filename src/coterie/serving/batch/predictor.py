@@ -19,7 +19,7 @@ from coterie.serving.batch.chunk_reader import ChunkReader, Measure
 from coterie.serving.batch.messages import ModelInfo, Order, Part, count_rows, pack, take, unpack
 from coterie.serving.batch.responder import Responder
 from coterie.serving.inputs.input_forms import input_forms
-from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor
+from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor, require_preprocessing
 from coterie.serving.inputs.text_batches import GPU_TOKENS, batches_by_length, text_batches
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.model import EMBEDDING, NOTICE, SPEECH, Arrays
@@ -39,6 +39,7 @@ class Predictor:
     """A model with the options of a job. `num_replicas` share this machine's memory."""
 
     def __init__(self, model: Any, order: Order, num_replicas: int = 1) -> None:
+        require_preprocessing(model)
         if order.is_pooled and getattr(model, "pooled", None):
             model = replace(model.pooled, name=model.name)
         self._model, task = with_results(model), getattr(model, "hub_task", None)

@@ -33,6 +33,7 @@ from coterie.serving.inputs.preprocessing import (
     as_text,
     encode_columns,
     read_tensors,
+    refuse_input,
     resize_images,
     transform_records,
     transform_samples,
@@ -52,6 +53,7 @@ from coterie.serving.models.model import Arrays
 from coterie.serving.models.sentence_embeddings import SentenceEncoder, TextSettings
 from coterie.tasks.building.kinds import from_spec
 from coterie.tasks.building.references import resolve_function
+from coterie.tasks.datasets.changed_inputs import find_changing_step
 from coterie.tasks.datasets.data_signature import INPUT, find_image_modes, find_transform
 from coterie.tasks.images import finish_images, resize_image
 
@@ -96,11 +98,36 @@ def choose_preprocessing(
     elif IMAGES in named:
         return choose_image_inputs(source, module, signature, use)
     else:
-        return read_tensors(signature)
+        return _unchanged_inputs(source, signature, use)
     if content == "image":
         modes = (use.image_mode,) if use.image_mode else modes
         transform = ImageTransform(transform, modes, input_shape)
     return transform_samples(transform, content, shape)
+
+
+def _unchanged_inputs(source: Source, signature: Signature, use: UseSpec) -> Preprocessing:
+    """Pass inputs on as they are, unless the run has changed them in a way that is not repeated."""
+    if use.raw or not (problem := _describe_change(source, signature)):
+        return read_tensors(signature)
+    return refuse_input(
+        signature,
+        f"{problem}, and predictions do not apply that function. Name one that does the same to a "
+        "single input, with --use transform=my_task:prepare --use content=numbers. If your inputs "
+        "are already in the form that the model takes, pass --use raw=true.",
+    )
+
+
+def _describe_change(source: Source, signature: Signature) -> str:
+    """Say what changes a run's inputs. Its data shows that if the run has not recorded it."""
+    step = (source.signature() or signature).changed_by
+    specs = [source.spec, *getattr(source.spec, "subtasks", {}).values()]
+    keys = [key for each in specs for key in ("collate", "predict") if getattr(each, key, None)]
+    if step is None and keys and source.spec is not None:
+        try:
+            step = find_changing_step(from_spec(source.name, source.spec, source.root))
+        except Exception:
+            return f"The `{keys[0]}` of {source.name} may change the input"
+    return f"The `{step}` of {source.name} changes the input" if step else ""
 
 
 def _transform_of_data(source: Source) -> tuple[SampleTransform, tuple[str, ...]]:

@@ -54,6 +54,7 @@ class Preprocessing:
     prepare_on: Callable[[Arrays, torch.device], Any] | None = None
     tokenizer: TextTokenizer | None = None
     with_max_tokens: Callable[[int], Preprocessing] | None = None  # for a request's own limit
+    refusal: str = ""  # why `prepare` accepts no input
 
 
 def read_tensors(signature: Signature) -> Preprocessing:
@@ -70,6 +71,21 @@ def read_tensors(signature: Signature) -> Preprocessing:
         return arrange_inputs({spec.name: as_tensor(inputs[spec.name]) for spec in specs})
 
     return Preprocessing(specs, prepare)
+
+
+def refuse_input(signature: Signature, reason: str) -> Preprocessing:
+    """Return preprocessing for a model that can be exported, but cannot read raw input."""
+
+    def prepare(inputs: Arrays) -> Any:
+        raise JobError(reason)
+
+    return Preprocessing(read_tensors(signature).inputs, prepare, refusal=reason)
+
+
+def require_preprocessing(model: object) -> None:
+    """Raise JobError if a model would refuse every input, so that a command stops at once."""
+    if refusal := getattr(getattr(model, "preprocessing", None), "refusal", ""):
+        raise JobError(refusal)
 
 
 def arrange_inputs(tensors: Mapping[str, Tensor]) -> Any:

@@ -225,6 +225,8 @@ def load_trained(
         return TrainedModel(module, source.newest_version(), source, Signature())
     stored, weights = read_stored(source, step, read_weights)
     signature = source.signature() or Signature()
+    if model is None:
+        source.check_delivered()
     task = _policy_task(source, model)
     if task is not None and (model is None or isinstance(model, ReinforcementTask)):
         with seeded_as_trained(source):

@@ -19,6 +19,7 @@ from coterie.errors import JobError
 from coterie.llm.gguf.cache import converted_folder
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
 from coterie.runs.checkpoints.stored_weights import newest_version as newest_run_version
+from coterie.runs.folder.delivery import NOT_REPRODUCED, is_undeliverable
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, find_run, is_run
 from coterie.runs.folder.newest_run import names_run, take_newest_run
 from coterie.runs.signature import Signature, read_signature
@@ -150,6 +151,11 @@ class Source:
         if self.job is None:
             return None
         return self.job.model_copy(update={"task": with_stored_base(self.job.task, self.path)})
+
+    def check_delivered(self) -> None:
+        """Raise JobError if the run has found that its job does not build the trained model."""
+        if self.is_run and is_undeliverable(self.path):
+            raise JobError(f"{self.path}: {NOT_REPRODUCED}")
 
     def check_base(self) -> None:
         """Raise JobError if the folder of the base model differs from the run's stored files."""

@@ -42,6 +42,7 @@ from coterie.runs.log.event_text import join_some
 from coterie.serving.batch.messages import ENCODED, EXAMPLE
 from coterie.serving.forecast_model import ForecastModel
 from coterie.serving.inputs.extra_column import read_with_column
+from coterie.serving.inputs.preprocessing import require_preprocessing
 from coterie.serving.loading.load import TrainedModel
 from coterie.serving.loading.load_engine import find_tokenizer, find_vision, is_language_model
 from coterie.serving.loading.open import describe_model, merged_use
@@ -94,6 +95,7 @@ def evaluate_file(
         return _evaluate_conversations(trained, path, merged, predict if has_agents else None)
     require_package("sklearn", "evaluation on a file", "tables")
     model = describe_model(trained, use)
+    require_preprocessing(model)
     if not isinstance(model, TorchModel) or (
         model.hub_task and not _has_plain_scores(trained, model)
     ):

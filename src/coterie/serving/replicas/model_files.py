@@ -25,6 +25,7 @@ EVENTS_FILE = "events.jsonl"
 
 def run_files(source: Source, step: str) -> tuple[str, Files]:
     """Return the version of a run's weights, and the files with its weights and its signature."""
+    source.check_delivered()
     weights = source.weights(step)
     signature = source.signature()
     event = {} if signature is None else signature.model_dump(mode="json")

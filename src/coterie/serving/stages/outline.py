@@ -20,6 +20,7 @@ from coterie.runs.checkpoints.safetensors_header import Header, TensorEntry
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.float_inputs import convert_rejected_floats
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
+from coterie.serving.inputs.preprocessing import require_preprocessing
 from coterie.serving.loading.load import (
     TrainedModel,
     built_by_user,
@@ -79,6 +80,8 @@ class Outline:
         """Outline a source's model, or raise `JobError` if it cannot be served in stages."""
         if source.is_forecast:
             raise JobError("A forecast cannot be split. Serve it without --stages and --memory.")
+        if not model:
+            source.check_delivered()
         module = build_untrained(source, model, NO_MEMORY)
         opened = describe_model(
             TrainedModel(module, "", source, source.signature() or Signature()), use
@@ -87,6 +90,7 @@ class Outline:
             INPUT
         ]:
             raise JobError(unsupported("serve-split/inputs", type(module).__name__))
+        require_preprocessing(opened)
         names = _layers(module, opened.signature)
         stored = module.state_dict()
         passes = list(pass_sample(module, opened.signature, names[1:]))

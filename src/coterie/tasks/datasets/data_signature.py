@@ -17,6 +17,7 @@ from coterie.machine.compute.torch_device import fork_random_state
 from coterie.machine.dependencies.torch_modules import base_model
 from coterie.runs.signature import MAX_NAME_CHARS, MAX_NAMES, InputTensor, Signature
 from coterie.tasks.base import IndexedTask
+from coterie.tasks.datasets.changed_inputs import find_changing_step
 from coterie.tasks.huggingface import LABELS
 from coterie.tasks.outputs import ANSWER_SPAN
 from coterie.tasks.type_checks import is_multi_task, is_reinforcement, is_remote
@@ -64,6 +65,8 @@ def describe_data(task: IndexedTask) -> Signature:
     with suppress(Exception):  # training will report the same error properly
         inputs = _describe_inputs(task)
         raw = _describe_raw(task)
+    with suppress(Exception):
+        raw["changed_by"] = find_changing_step(task)
     return Signature(
         inputs=inputs,
         classes=_first_names(datasets, _class_names),
