@@ -167,7 +167,7 @@ def test_the_summary_repeats_a_warning_about_a_scripts_files(start):
 @pytest.mark.parametrize("own_agents", ["ab", ""])
 def test_the_scripts_restart_to_repeat_the_work_of_a_lost_main_process(start, own_agents):
     h = train(start(own_agents))
-    h.send("b", messages.MainWorkMissed(agent="c", step=8))
+    h.send("b", messages.RestartNeeded(reason="The main process on c was lost after step 8."))
     assert h.run.is_model_lost
     assert "on c was lost after step 8" in h.run.failure
 

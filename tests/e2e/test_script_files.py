@@ -224,5 +224,31 @@ for epoch in me.epochs(3):
     end = desk.run("run", "--agents", 1, "--resume", "--set", "until.steps=9", "train.py")
     assert end.code == 0, end.err
     assert torch.load(desk.folder / "out/best.pt") == 0
-    (kept,) = (desk.folder / "runs/train/earlier-files").rglob("*.*")
-    assert (kept.name, kept.read_text()[0]) == ("log.txt", "0")
+    assert (desk.folder / "out/log.txt").read_text() == "0112"  # The limit has also ended epoch 1.
+
+
+@pytest.mark.parametrize("every_s", [0.001, 1e6])
+def test_the_files_of_a_main_process_that_dies_before_it_saves_are_complete(desk, every_s):
+    (desk.folder / "train.py").write_text("""
+import os, time, coterie, torch
+me, model = coterie.join(), torch.nn.Linear(2, 1)
+if me.is_first:
+    table = open("table.txt", "w", buffering=1)
+    print("header", file=table)
+loader = torch.utils.data.DataLoader(torch.ones(32, 2), 8)
+model, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+for epoch in me.epochs(4):
+    for inputs in loader:
+        optimizer.zero_grad(), model(inputs).mean().backward(), optimizer.step(), time.sleep(0.05)
+    if me.is_first:
+        print(epoch, file=table)
+        if epoch == 2 and not os.path.exists("killed"):
+            open("killed", "w").close(), os.kill(os.getpid(), 9)
+        with open("log.txt", "a") as log:
+            log.write(str(epoch))
+""")
+    options = ("--set", "agents.use_all=true", "--set", f"checkpoint_every_s={every_s:f}")
+    end = desk.run("run", "--agents", 2, *options, "train.py")
+    assert end.code == 0, end.out + end.err
+    assert (desk.folder / "log.txt").read_text() == "0123", end.out + end.err
+    assert (desk.folder / "table.txt").read_text().split() == ["header", *"0123"]

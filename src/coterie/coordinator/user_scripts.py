@@ -45,7 +45,6 @@ ScriptMessage = (
     | messages.ScriptOutput
     | messages.EpochOrder
     | messages.StepLoss
-    | messages.MainWorkMissed
     | messages.RestartNeeded
     | messages.ChangedVariables
     | messages.MovePrepared
@@ -76,8 +75,6 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             note_barriers(run, name, message)
         case messages.EpochOrder():
             _compare_order(run, name, message)
-        case messages.MainWorkMissed():
-            _repeat_main_work(run, name, message)
         case messages.RestartNeeded() if run.speaks_for_all(name):
             restart_scripts(run, printable(message.reason))
         case messages.ChangedVariables():
@@ -141,16 +138,6 @@ def _compare_order(run: Run, name: str, order: messages.EpochOrder) -> None:
             f"The loader's sampler formed different batches on {first} and {name} in epoch "
             f"{order.data_epoch + 1}. Give it the same seed on all agents, and do not let it "
             "depend on values that only one agent has."
-        )
-
-
-def _repeat_main_work(run: Run, name: str, message: messages.MainWorkMissed) -> None:
-    """Restart the scripts, because the other agents have already passed that code."""
-    if not (run.is_done or run.stop_reason) and run.speaks_for_all(name):
-        fall_back_to_checkpoint(
-            run,
-            f"The main process on {printable(message.agent)} was lost after step {message.step:,}, "
-            "where it may have been saving. All scripts restart to repeat its work.",
         )
 
 

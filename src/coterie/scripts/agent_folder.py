@@ -128,17 +128,23 @@ def _keep_files(
         warnings, paths = settle_kept_files(root, files.project), files.paths()
     settings = SnapshotSettings(files.folder, earlier_since_s=since_s, earlier_files=paths)
     earlier = EarlierFiles(settings, root / time.strftime("%Y-%m-%d-%H%M%S"))
-    quiet = None
     if not is_resumed:  # The main process may be writing to the same folder.
         earlier.close()  # Its links still cover what native code deletes.
-        quiet = QuietScript(lambda path: _is_watched(files, path))
-        quiet.protect_files()
+
+    results = (Path(each) for each in paths if _time_s(each) >= since_s)
+    trained = {each for path in results for each in (path, *path.parents)}
+
+    def is_result(path: str) -> bool:
+        """Return whether to protect a path. A resumed set-up may write its settings anew."""
+        return _is_watched(files, path) and (not is_resumed or Path(path) in trained)
+
+    (quiet := QuietScript(is_result)).protect_files()
 
     def end() -> list[str]:
         earlier.close()
         with unwatched():
-            if quiet is not None:
-                quiet.close()
+            quiet.close()
+            if not is_resumed:
                 earlier.kept.drop(lambda path: not files.records.get(_name(files, path)))
             earlier.put_back(0.0, only_missing=True)
             # The main process may have replaced files meanwhile.
@@ -149,7 +155,12 @@ def _keep_files(
 
 
 def _change_times_s(files: WrittenFiles) -> list[float]:
-    return [int(stamp.split()[1]) / 1e9 for stamp in map(stamp_of, files.paths()) if stamp]
+    return [time_s for time_s in map(_time_s, files.paths()) if time_s]
+
+
+def _time_s(path: str) -> float:
+    """Return the Unix time of a file's last change, or 0 if it does not exist."""
+    return int(stamp.split()[1]) / 1e9 if (stamp := stamp_of(path)) else 0.0
 
 
 def _name(files: WrittenFiles, path: str | Path) -> str:

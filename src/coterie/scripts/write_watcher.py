@@ -338,6 +338,12 @@ class WriteWatcher:
                 names[name] = None
         return list(names)
 
+    def seek_log_ends(self) -> None:
+        """Let the open logs continue at their ends, after they have been truncated."""
+        for file in list(self._open_logs):
+            with suppress(OSError, ValueError):  # It is closed.
+                file.seek(0, os.SEEK_END)
+
     @contextmanager
     def writing(self, path: object) -> Iterator[None]:
         """Follow native code that writes a whole file within the block."""

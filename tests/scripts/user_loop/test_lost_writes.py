@@ -17,7 +17,7 @@ from coterie.scripts.user_loop.output.program_changes import protect_from_progra
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
 from coterie.scripts.write_watcher import WriteWatcher, current_watcher, unwatched
-from coterie.transport.control.messages import MainWorkMissed
+from coterie.transport.control.messages import RestartNeeded
 from tests.support.script_threads import failure, late_start
 
 
@@ -47,8 +47,8 @@ def test_a_main_process_that_is_lost_where_only_it_saves_is_repeated(lost_at, is
                 Path(f"out/{epoch}").touch()
 
     survivor, newcomer = failure(train, lost_at)
-    missed = [each for each in survivor.sent + newcomer.sent if isinstance(each, MainWorkMissed)]
-    assert missed == [MainWorkMissed(agent="a", step=8)] * is_repeated
+    missed = [each for each in survivor.sent + newcomer.sent if isinstance(each, RestartNeeded)]
+    assert ["on a was lost after step 8" in each.reason for each in missed] == [True] * is_repeated
 
 
 @pytest.mark.usefixtures("files")

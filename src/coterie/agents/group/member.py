@@ -148,6 +148,8 @@ class GroupMember:
     failure: CoterieError | None = None  # that has ended the run loop
     should_rejoin: bool = False  # whether it was told to join again with a fresh state
     script_state: CarriedState | None = None
+    get_log_ends: Callable[[], dict[str, Any]] = dict  # of a script, for a checkpoint
+    resumed_log_ends: dict[str, Any] = field(default_factory=dict)
     is_computing: bool = False  # whether a round's update is being computed
     waited_s: float = 0.0  # for other agents, within the current computation
     rollout_order: RolloutOrder | None = None  # set while the group shares its rollouts
@@ -530,6 +532,9 @@ class GroupMember:
         snapshot = Snapshot.from_files(files, self.name)
         if not snapshot.private.get("script", {}).get("is_main", True):
             snapshot.private.update(main_script_state(files))
+        script = snapshot.private.get("script", {})
+        # What a script has written as it ran on to its end is not written again.
+        self.resumed_log_ends = {} if script.get("runs_on") else script.get("log_ends", {})
         weights = with_own_frozen(self.learner, snapshot.weights, files[MODEL_FILE])
         with self.learner.resuming(snapshot.private):
             if state_file(self.name) in files:
@@ -551,7 +556,7 @@ class GroupMember:
             local_params_N = Concatenation(self.learner.trained.value_parts())
         script = {}
         if self.script_state:
-            script["script"] = self.script_state.state_dict()
+            script["script"] = self.script_state.state_dict() | {"log_ends": self.get_log_ends()}
         return Snapshot(
             round=self.committed_round,
             strategy=repr(self.strategy) if self.strategy else "",

@@ -46,6 +46,7 @@ from coterie.scripts.user_loop.move_obstacles import LoopStatus, hand_over
 from coterie.scripts.user_loop.output.program_changes import protect_from_programs
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
+from coterie.scripts.user_loop.output.script_logs import ScriptLogs
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.scripts.user_loop.output.skipped_writes import SkippedWrites
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
@@ -734,7 +735,20 @@ class GroupAgent(ScriptAgent):
         stated = {"max_steps": self.max_steps, "division": loop.first_division}
         ready = learner.ready().model_copy(update={"script_steps": self.script_steps})
         context.send(ready.model_copy(update=stated))
-        return loop.handoff.start_worker(lambda: self._run_worker(worker))
+        request = loop.handoff.start_worker(lambda: self._run_worker(worker))
+        self._follow_logs(worker)
+        return request
+
+    def _follow_logs(self, worker: Worker) -> None:
+        """Set the logs back to where training continues, and have checkpoints note their ends."""
+        if (watcher := current_watcher()) is None or self._context.job.is_queued_script:
+            return
+        logs = ScriptLogs(watcher, self._leads_group)
+        if not worker.committed_round:
+            logs.rewind(None)
+        elif self.is_resumed and not self._state.has_missed_steps:
+            logs.rewind(worker.resumed_log_ends)
+        worker.get_log_ends = logs.ends
 
     def _guard_weights(self, worker: Worker) -> None:
         """Allow local steps only as long as the script trains with them and does nothing else."""

@@ -449,14 +449,6 @@ class ChangedVariables(WireMessage):
     names: tuple[str, ...]
 
 
-class MainWorkMissed(WireMessage):
-    """The main process was lost where the script may have left work to it, such as saving."""
-
-    kind: Literal["main-work-missed"] = "main-work-missed"
-    agent: str
-    step: Count
-
-
 class MovePrepared(WireMessage):
     """The response to `PrepareMove`."""
 
@@ -806,7 +798,7 @@ AgentMessage = Annotated[
     Hello | TaskReady | JobRefused | Heartbeat | StepProfile | HostReachability | LinkMeasurements
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
-    | MainWorkMissed | WeightsUsed
+    | WeightsUsed
     | RestartNeeded | ChangedVariables | StepLoss | MovePrepared | ScriptBarriers
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
     | FileOffer | CodeRaised | EpochOrder | BatchDivision | ChunksHeld,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from coterie.transport.control.messages import MainWorkMissed
+from coterie.transport.control.messages import RestartNeeded
+
+MISSED_REASON = "The main process on {agent} was lost after step {step:,}, where it may have saved."
 
 
 class SkippedWrites:
@@ -23,11 +25,11 @@ class SkippedWrites:
         """Note that the main process has caught up, because it hands over its role."""
         self._left_to = None
 
-    def missed_work(self, members: Sequence[str], committed_round: int) -> MainWorkMissed | None:
-        """Return a message once, if this agent succeeds a main process that got no further."""
+    def missed_work(self, members: Sequence[str], committed_round: int) -> RestartNeeded | None:
+        """Ask for a restart once, if this agent succeeds a main process that got no further."""
         if self._left_to is None or not members or self._left_to[0] in members:
             return None
         (agent, asked_round, step), self._left_to = self._left_to, None
         if members[0] != self._name or committed_round > asked_round:
             return None
-        return MainWorkMissed(agent=agent, step=step)
+        return RestartNeeded(reason=MISSED_REASON.format(agent=agent, step=step))
