@@ -45,6 +45,7 @@ def patch(package: ModuleType) -> None:
     library = Library(package.__name__.partition(".")[0], (2, 2))
     library.patch(package.Trainer, "__init__", functools.partial(_create, package, library))
     library.patch(package.Trainer, "train_dataloader", _own_loader)
+    library.patch(package.Trainer, "is_global_zero", _is_global_zero)
     library.patch(package.Trainer, "__setattr__", _set_attribute)
     library.patch(package.LightningModule, "log", _log)
     library.patch(package.LightningModule, "lr_scheduler_step", _step_scheduler)
@@ -103,6 +104,13 @@ def _own_loader(_: AdaptedScript, get: Original, trainer: Any) -> Any:
     """Return the script's loader, so that a hook can read it without beginning an epoch."""
     loader = get(trainer)
     return loader.original if isinstance(loader, TrainingLoader) else loader
+
+
+def _is_global_zero(script: AdaptedScript, get: Original, trainer: Any) -> Any:
+    fit = script.state(LightningFit)
+    if fit.has_begun and not fit.steps.is_open and is_called_by_script():
+        script.me.has_main_code = True  # A hook between two steps may save.
+    return get(trainer)
 
 
 def _set_attribute(

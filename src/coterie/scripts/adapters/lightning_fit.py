@@ -81,6 +81,7 @@ class LightningFit:
         self.me = me
         self._package = package
         if not self.has_begun:
+            me.has_main_code = False  # The next main process repeats Lightning's own writes.
             for at, logger in enumerate(trainer.loggers):
                 agree = partial(me.agree_on, f"logger {self._num_trainers}.{at}")
                 share_log_version(package, logger, agree)
