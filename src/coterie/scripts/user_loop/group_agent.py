@@ -48,7 +48,7 @@ from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_logs import ScriptLogs
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
-from coterie.scripts.user_loop.output.skipped_writes import SkippedWrites
+from coterie.scripts.user_loop.output.skipped_writes import UNCHECKED_WARNING, SkippedWrites
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
 from coterie.scripts.user_loop.script_learner import ScriptLearner
 from coterie.scripts.user_loop.state.loop_state import LoopState
@@ -310,6 +310,8 @@ class GroupAgent(ScriptAgent):
         if worker and worker.membership.members and self.status is ScriptStatus.CURRENT:
             first = worker.membership.members[0]
             self._skipped_writes.note_role(first, worker.committed_round, worker.learner.num_steps)
+            if self.follows_limit:  # Such a loop asks in most steps, and saves after evaluating.
+                self.has_main_code = not self.loop.model.training
         return self._may_print()
 
     def _may_print(self) -> bool:
@@ -837,6 +839,8 @@ class GroupAgent(ScriptAgent):
             missed = self._skipped_writes.missed_work(members, worker.committed_round)
             if missed and self.has_main_code:
                 self._context.send(missed)
+            elif missed and self.follows_limit:
+                self.warn(f"{missed.reason} {UNCHECKED_WARNING}", is_for_summary=True)
             self._files.reconnect_logs()
             return self._context.execute(effect)
 
