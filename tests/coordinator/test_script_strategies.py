@@ -6,8 +6,9 @@ import pytest
 
 from coterie.coordinator.decisions.replanning import usable_strategies
 from coterie.coordinator.user_scripts import restore_division
+from coterie.runs.log import events
 from coterie.sync.parser import parse
-from coterie.transport.control.messages import WeightsUsed
+from coterie.transport.control.messages import BatchDivision, WeightsUsed
 from coterie.transport.control.script_barriers import ScriptBarriers
 from tests.support.coordinator_harness import SCRIPT_JOB
 
@@ -109,3 +110,17 @@ def test_the_samples_of_a_lost_agent_never_form_extra_steps(harness, has_local):
     h.run_until(lambda: h.run.is_model_lost or len(h.run.membership.group_acks) == 2)
     h.run_until(lambda: h.run.is_model_lost or len(h.run.planning.plan.shares) == 2)
     assert h.run.is_model_lost == has_local
+
+
+@pytest.mark.parametrize("cuts", ["untested", "never"])
+def test_batches_that_must_stay_whole_rule_out_local_steps(harness, cuts):
+    assert not has_local_steps(start(harness, division=BatchDivision(cuts=cuts, num_parts=1)))
+
+
+@pytest.mark.parametrize(("num_bytes", "is_advised"), [(0, False), (10_000, True)])
+def test_a_plan_names_the_declaration_if_gathering_outputs_is_slow(harness, num_bytes, is_advised):
+    division = BatchDivision(
+        cuts="exact", num_parts=1, divides_calls=True, num_exchanges=3, exchanged_bytes=num_bytes
+    )
+    h = start(harness, division=division)
+    assert str(h.events_of(events.ScriptMode(text="").kind)).count("loss_reduction") == is_advised

@@ -27,6 +27,7 @@ from coterie.coordinator.decisions.preferences import (
 )
 from coterie.coordinator.decisions.script_steps import known_script_steps
 from coterie.coordinator.decisions.script_strategies import (
+    advise_declaration,
     has_own_loop,
     suits_loop,
     with_script_reasons,
@@ -91,6 +92,7 @@ def decide_plan(run: Run, cause: str) -> None:
         withdraw_guesses(run, unsafe)
         decision = _make_decision(run, plannable_world(run), cause)
     decision = with_fixed_rounds_reason(run, with_script_reasons(run, add_owners(run, decision)))
+    advise_declaration(run, decision)
     if parse(decision.chosen.strategy).is_timed:
         shares = dict(queue_batches(run, decision.chosen.shares))
         decision = replace(decision, chosen=replace(decision.chosen, shares=shares))
@@ -144,8 +146,7 @@ def announce_approximation(run: Run, strategy: Strategy, num_members: int) -> No
     text = approximation_notice(strategy, num_members)
     if text and not _optimizer_needs(run)[0]:  # such an optimizer leaves no choice
         planning.is_approximate = True
-        if run.job.script is None:  # A script's plan says it among its reasons.
-            run.outbox.log(events.Approximate(text=text))
+        run.outbox.log((events.ScriptMode if run.job.script else events.Approximate)(text=text))
 
 
 def withdraw_unsafe_guesses(run: Run, names: Sequence[str]) -> bool:

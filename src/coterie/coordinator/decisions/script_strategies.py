@@ -6,10 +6,14 @@ from dataclasses import replace
 
 from coterie.coordinator.state.run_state import Run
 from coterie.planner.candidates import has_equal_steps
+from coterie.planner.cost.goodput import predict
 from coterie.planner.exact import approximation_notice, quality_notice
+from coterie.runs.log import events
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.world import Decision
+
+MIN_DECLARED_GAIN = 1.3
 
 
 def has_own_loop(run: Run) -> bool:
@@ -51,3 +55,21 @@ def with_script_reasons(run: Run, decision: Decision) -> Decision:
     if len(decision.world.devices) > 1 and (obstacle := local_steps_obstacle(run)):
         reasons.append(f"Local steps are not used, because {obstacle}.")
     return replace(decision, reasons=(*decision.reasons, *filter(None, reasons)))
+
+
+def advise_declaration(run: Run, decision: Decision) -> None:
+    """Name the declaration that spares gathering the model's outputs, if that gains much."""
+    if not decision.world.num_step_exchanges or run.layout is None or run.progress.division_advice:
+        return
+    world = replace(decision.world, num_step_exchanges=0, step_exchange_bytes=0)
+    options = (each for each in (decision.chosen, *decision.rejected) if not each.refused)
+    faster = (predict(world, run.layout, parse(each.strategy), each.shares) for each in options)
+    gain = max(each.goodput_per_s for each in faster) / decision.chosen.goodput_per_s
+    if gain < MIN_DECLARED_GAIN:
+        return
+    run.progress.division_advice = (
+        "Agents gather the model's outputs, so that the loop sees whole batches. If its loss is a "
+        "mean or a sum over independent samples, and it prints no totals of training batches, "
+        f"`--set loss_reduction=mean|sum` would be {gain:.1f} times as fast."
+    )
+    run.outbox.log(events.ScriptMode(text=run.progress.division_advice))
