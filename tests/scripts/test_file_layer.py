@@ -191,6 +191,17 @@ def test_an_agent_that_is_behind_neither_extends_nor_removes_a_result(policies, 
     assert BEST.read_bytes() == OLD
 
 
+def test_an_agent_that_has_caught_up_appends_to_a_common_log(policies):
+    with Policies() as main_process:
+        main_process.record()
+        BEST.write_bytes(OLD)
+    policies.record()
+    policies.guard(ScriptStatus.IDLE)
+    with BEST.open("ab") as log:
+        log.write(b"new")
+    assert BEST.read_bytes() == OLD + b"new"
+
+
 def test_an_agent_that_is_behind_changes_its_own_new_files(policies):
     policies.record()
     policies.guard(ScriptStatus.BEHIND)

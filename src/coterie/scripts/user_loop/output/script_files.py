@@ -125,7 +125,9 @@ class ScriptFiles:
     def open(self, original: Any, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
         """Open a scratch file in place of a protected one."""
         may_change = bool({*mode} & {*"wa+"}) and not options.get("opener")
-        if not (may_change and self._is_protected(file)):
+        # An agent that has caught up appends new lines, like the agents that have missed nothing.
+        adds_lines = "a" in mode and self._get_status() is ScriptStatus.IDLE
+        if adds_lines or not (may_change and self._is_protected(file)):
             return original(file, mode, *args, **options)
         with unwatched(), tempfile.TemporaryFile() as scratch:
             if "+" in mode and "w" not in mode:
