@@ -147,6 +147,7 @@ class AccelerateLoop(AcceleratedTraining):
         elif not steps.is_behind:
             steps.meet()
             if self._meets_often() and not (steps.can_repeat and abs(steps.num_untrained) > 1):
+                self.me.common_weights.rule_out_local_steps()
                 steps.require_fixed_rounds(reason)
 
     def _meets_often(self) -> bool:
@@ -223,6 +224,8 @@ class AccelerateLoop(AcceleratedTraining):
     def _begin_epoch(self, num_skipped: int) -> None:
         if self.has_begun:
             if self._has_left_epoch and self._has_trained:
+                if self.steps.batches.peek(1):
+                    self.me.common_weights.rule_out_local_steps()
                 self.steps.leave_epoch()
             self._has_left_epoch = False
             if self.steps.is_open and not self._is_trained:  # the script only looked at a batch

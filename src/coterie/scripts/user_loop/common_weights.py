@@ -46,6 +46,12 @@ class CommonWeights:
         self._send(WeightsUsed(needs_restart=True))
         self._loop.abandon()
 
+    def rule_out_local_steps(self) -> None:
+        """Report a use of the common weights within an epoch, so that none needs a restart."""
+        if not self._has_reported:
+            self._has_reported = True
+            self._send(WeightsUsed(needs_restart=False))
+
     def _resume_watch(self, request: LoopRequest) -> None:
         strategy = self._worker.strategy
         is_local = strategy is not None and strategy.has_local_steps and not strategy.is_timed
@@ -58,9 +64,8 @@ class CommonWeights:
             return
         if self._has_own_weights():
             self.restart()
-        if not (self._has_reported or self.is_planned()):
-            self._has_reported = True
-            self._send(WeightsUsed(needs_restart=False))
+        if not self.is_planned():
+            self.rule_out_local_steps()
 
     def _has_own_weights(self) -> bool:
         return len(self._worker.membership.members) > 1 and not self._worker.has_global_params()

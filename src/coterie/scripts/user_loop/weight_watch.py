@@ -31,7 +31,7 @@ _active: ContextVar[WeightWatch | None] = ContextVar("weight_watch", default=Non
 
 
 class _Watched(nn.Parameter):
-    @property  # type: ignore[override]
+    @property
     def grad(self) -> Tensor | None:
         """The gradient. Scripts read it for all parameters in each step, so it must be cheap."""
         self.__class__ = nn.Parameter  # type: ignore[assignment]
@@ -50,7 +50,7 @@ class _Watched(nn.Parameter):
         return nn.Parameter.__deepcopy__(self, memo)  # type: ignore[no-untyped-call]
 
     @classmethod
-    def __torch_function__(  # type: ignore[override]
+    def __torch_function__(
         cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         result = Tensor.__torch_function__(function, (), args, kwargs)  # type: ignore[no-untyped-call]
@@ -88,7 +88,7 @@ class WeightWatch:
     def __init__(self, model: nn.Module, on_read: Callable[[], None]) -> None:
         self._model = model
         self._on_read = on_read
-        self._watched: list[Tensor] = []
+        self._watched: Sequence[Tensor] = []
         self._training_modes: list[bool] = []
 
     def start(self, parameters: Sequence[Tensor]) -> None:
@@ -117,7 +117,7 @@ class WeightWatch:
         """Return what `eval` changes. The model may be a container that the script never sees."""
         return [each.training for each in (self._model, *self._model.children())]
 
-    def _keep(self, kept: list[Tensor]) -> None:
+    def _keep(self, kept: Sequence[Tensor]) -> None:
         for parameter in self._watched:
             parameter.__class__ = nn.Parameter
         for parameter in kept:
