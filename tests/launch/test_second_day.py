@@ -239,3 +239,41 @@ def test_no_earlier_run_changes_and_no_recorded_rate_is_false(seed):
         assert all(content(other) == files for other, files in before.items() if other != continued)
         newest = [each for each in first_weights if each.name.startswith("ramp")][-1]
         assert Source.find("ramp").path == newest
+
+
+SCRIPT = """
+import sys, torch, coterie, ramp
+
+model = ramp.model()
+optimizer = torch.optim.SGD(model.parameters(), lr=float(sys.argv[1]))
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5) if sys.argv[3:] else None
+me = coterie.join()
+loader = torch.utils.data.DataLoader(ramp.rows(), batch_size=4)
+model, optimizer, loader = me.prepare(model, optimizer, loader)
+for epoch in me.epochs(int(sys.argv[2])):
+    for inputs, targets in loader:
+        optimizer.zero_grad()
+        ramp.loss(model(inputs), targets).backward()
+        optimizer.step()
+    if scheduler:
+        scheduler.step()
+"""
+
+
+@pytest.mark.parametrize(
+    ("first", "decay"),
+    [
+        pytest.param("script.py 0.5 1", "", marks=pytest.mark.smoke),
+        pytest.param("script.py 0.5 1", "decay", marks=pytest.mark.slow),
+        pytest.param("--set until.steps=2 script.py 0.5 3", "decay", marks=pytest.mark.slow),
+    ],
+)
+def test_a_script_resumes_with_its_new_rate(first, decay):
+    Path("script.py").write_text(SCRIPT)
+    run = Path("runs/script")
+    coterie(f"run {first} {decay}")
+    begin = int(run_checkpoints(run)[0].name.removeprefix("step-"))
+    before = weight(run)
+    coterie(f"run --resume script.py 0.125 3 {decay}")
+    rates = [0.125 * (0.5 ** (step // 4) if decay else 1) for step in range(begin, 12)]
+    assert before - weight(run) == sum(rates)

@@ -714,7 +714,7 @@ class ModelLearner:
         every = self.setup.scheduler_every
         self._first_settings = describe_settings(self.optimizer, self.scheduler, every)
 
-    def resuming(self, private: dict[str, Any]) -> AbstractContextManager[None]:
+    def resuming(self, private: dict[str, Any]) -> AbstractContextManager[set[str]]:
         """Keep the hyperparameters that have changed, while the block loads a checkpoint."""
         is_per_step = self.setup.scheduler_every == "step"
         return keeping_changes(

@@ -47,10 +47,11 @@ def keeping_changes(
     own_text: str,
     state: dict[str, Any],
     position: Callable[[], int],
-) -> Iterator[None]:
+) -> Iterator[set[str]]:
     """Keep the settings that differ from a checkpoint's, while the block loads that checkpoint.
 
-    A changed schedule continues from where it would be if the run had begun with it.
+    A changed schedule continues from where it would be if the run had begun with it. After the
+    block, the yielded set has the keys of the parameter groups that have got new values.
 
     Args:
         optimizer: An optimizer that has not stepped yet.
@@ -71,7 +72,7 @@ def keeping_changes(
     if saved_text is None and is_of_job and not has_plateau:
         saved_text = json.dumps({**own, "schedulers": []})
     if saved_text is None or saved_text == own_text:
-        yield
+        yield set()
         return
     saved = json.loads(saved_text)
     changed = [_changed_keys(*pair) for pair in zip(own["groups"], saved["groups"], strict=False)]
@@ -85,10 +86,12 @@ def keeping_changes(
     fresh_states = [copy.deepcopy(each.state_dict()) for each, _ in schedules]
     if is_replaced and is_of_job:
         state["scheduler"] = None
-    yield
+    applied: set[str] = set()
+    yield applied
     for group, fresh, keys in zip(optimizer.param_groups, fresh_groups, changed, strict=False):
         kept = keys | SCHEDULED_KEYS | (fresh.keys() - group.keys()) if is_replayed else keys
         group.update({key: fresh[key] for key in kept & fresh.keys()})
+        applied |= kept
     if is_replayed:
         targets = [position() if is_of_job else each.last_epoch for each, _ in schedules]
         _replay(schedules, fresh_states, targets)

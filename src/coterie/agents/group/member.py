@@ -536,11 +536,15 @@ class GroupMember:
         # What a script has written as it ran on to its end is not written again.
         self.resumed_log_ends = {} if script.get("runs_on") else script.get("log_ends", {})
         weights = with_own_frozen(self.learner, snapshot.weights, files[MODEL_FILE])
-        with self.learner.resuming(snapshot.private):
+        with self.learner.resuming(snapshot.private) as changed_keys:
             if state_file(self.name) in files:
                 self.restore_snapshot(replace(snapshot, weights=weights))
             else:
                 self.copy_peer(replace(snapshot, weights=weights))
+        # A script's state has the optimizer's settings too, and is loaded later in its loop.
+        for settings in (*script.get("settings", ()), *script.get("step", {}).get("settings", ())):
+            for key in changed_keys:
+                settings.pop(key, None)
 
     def take_over(self, chunk: StateChunk) -> None:
         """Receive a chunk of a lone agent's state, and resume from it once it is complete."""
