@@ -38,7 +38,9 @@ USERS = {
         "scripts.adapters.lightning_strategy",
         "scripts.ranks.restore.loops",
         "scripts.user_loop.state.carried_variables",
+        "scripts.user_loop.state.index_shift",
         "scripts.user_loop.state.muted_code",
+        "scripts.user_loop.state.replayed_variables",
         "scripts.user_loop.state.script_variables",
         "training.optimizer_state",
         "training.state_guard",
@@ -55,6 +57,10 @@ USERS = {
         "scripts.ranks.restore.quiet",
         "scripts.ranks.restore.script_state",
         "scripts.user_loop.main_module",
+        "scripts.user_loop.state.index_shift",
+        "scripts.user_loop.state.loop_state",
+        "scripts.user_loop.state.muted_code",
+        "scripts.user_loop.state.script_capture",
         "scripts.user_loop.state.script_state",
         "scripts.user_loop.state.script_variables",
         "tracebacks",
@@ -63,6 +69,7 @@ USERS = {
     "objects": {
         "machine.files.open_files",
         "scripts.ranks.restore.loops",
+        "scripts.user_loop.state.script_capture",
         "scripts.user_loop.steps.schedules",
     },
 }

@@ -111,8 +111,8 @@ def with_teacher(me, num_epochs=4, updates_first=False):
     return model.state_dict(), teacher.state_dict()
 
 
-REWINDABLE = [unregistered, registered, decayed_by_hand, scheduled, with_teacher]
-SCRIPTS = [*REWINDABLE, enumerated, counted_by_range]
+REWINDABLE = [unregistered, registered, decayed_by_hand, scheduled, with_teacher, enumerated]
+SCRIPTS = [*REWINDABLE, counted_by_range]
 
 
 def assert_as_alone(train, agents):
@@ -269,8 +269,8 @@ def test_a_loop_that_prefetches_keeps_its_count(when):
 
 
 def test_scripts_restart_if_a_loop_index_cannot_go_back():
-    survivor, _ = failure(enumerated, 9)
-    assert survivor.restarts == ["An interrupted step would count twice in `index`."]
+    survivor, _ = failure(counted_by_range, 9)
+    assert survivor.restarts == ["An interrupted step would count twice in `step`."]
 
 
 @pytest.mark.slow

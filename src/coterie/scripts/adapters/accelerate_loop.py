@@ -197,6 +197,7 @@ class AccelerateLoop(AcceleratedTraining):
         while not (is_taken := self.submit()) and self._model_loss.is_usable:
             self._compute_again(groups)
         if not is_taken:
+            self.me.state.num_step_batches = sum(map(len, groups))
             self.me.state.prepare_repetition()
             self._repeated = groups + self._repeated
             schedules = copy.deepcopy([each.state_dict() for each in self.steps.stateful])

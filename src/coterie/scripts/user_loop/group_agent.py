@@ -775,6 +775,7 @@ class GroupAgent(ScriptAgent):
         elif self._count_round is None:
             state.is_own = belongs_to_episode
         state.files = self._state.files
+        state.recomputes_outputs = self._state.recomputes_outputs
         worker.script_state = self._state = state
         state.is_main = self._leads_group
         if self.interruption.is_expected:  # The script has read `should_stop`.

@@ -138,6 +138,7 @@ class KerasFit:
         if self.steps is None:
             inputs = sys.modules["keras"].utils.unpack_x_y_sample_weight(data)[0]
             epoch_steps = self._first.params["steps"] or STREAM_EPOCH_STEPS
+            self._me.state.recomputes_outputs = True
             self._me.register_state(keras=self._agreed)
             self.steps = KerasSteps(self._me, self._model, inputs, epoch_steps)
             self._me.describe_loop = self._describe

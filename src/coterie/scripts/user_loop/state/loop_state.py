@@ -75,6 +75,7 @@ class LoopState(ScriptState):
         self._closing: LoopWatch | None = None  # while the script repeats what that script has run
         self._had_ended = False  # whether that state was read after this code
         self._refusal: CoterieError | None = None  # for the script's thread to raise
+        self.num_step_batches = loop.accumulate
         self.is_own = self._is_prefetched
 
     @property

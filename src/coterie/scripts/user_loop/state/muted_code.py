@@ -81,7 +81,7 @@ class LoopWatch:
         if self._loops:
             for frame in self._offsets:
                 frame.f_trace = self._trace
-            sys.settrace(_trace_no_calls)
+            sys.settrace(trace_no_calls)
 
     @property
     def depth(self) -> int:
@@ -93,7 +93,7 @@ class LoopWatch:
         tracer, frames = self._earlier
         for frame, trace in frames.items():
             frame.f_trace = trace
-        if sys.gettrace() is _trace_no_calls:
+        if sys.gettrace() is trace_no_calls:
             sys.settrace(tracer)
         self._earlier = tracer, {}
         self._loops = []
@@ -104,7 +104,9 @@ class LoopWatch:
             is_back = event == "line" and frame.f_lasti < self._offsets[frame]
             self._offsets[frame] = frame.f_lasti
             while self._loops and self._loops[-1][0] is frame:
-                if event == "line" and frame.f_lineno in _lines(frame.f_code, self._loops[-1][1]):
+                if event == "line" and frame.f_lineno in loop_lines(
+                    frame.f_code, self._loops[-1][1]
+                ):
                     break
                 self._loops.pop()
                 self._on_exit(len(self._loops))
@@ -185,12 +187,12 @@ class LateTurns:
             self._mute.end()
 
 
-def _trace_no_calls(frame: FrameType, event: str, argument: object) -> None:
-    return None
+def trace_no_calls(frame: FrameType, event: str, argument: object) -> None:
+    """Turn tracing on for the frames that have a function of their own, and for no others."""
 
 
 @functools.cache
-def _lines(code: CodeType, loop: range) -> range:
+def loop_lines(code: CodeType, loop: range) -> range:
     """Return the lines of a loop. Python may put its exception handlers at other offsets."""
     inside = (each for each in dis.get_instructions(code) if loop.start <= each.offset <= loop.stop)
     lines = [each.positions.lineno for each in inside if each.positions and each.positions.lineno]

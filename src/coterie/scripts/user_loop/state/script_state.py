@@ -17,6 +17,7 @@ from typing import Any
 from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.errors import CheckpointError, JobError
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
+from coterie.scripts.user_loop.state.index_shift import IndexShift
 from coterie.scripts.user_loop.state.muted_code import LateTurns, Mute
 from coterie.scripts.user_loop.state.recent_values import RecentValues
 from coterie.scripts.user_loop.state.registered_state import RegisteredState
@@ -66,6 +67,8 @@ class ScriptState:
         self.files: ReplayedFiles | None = None  # of a queued script
         self.replayed: ReplayedVariables | None = None
         self.known_keys: set[Key] | None = None  # set if a checkpoint has only these variables
+        self.num_step_batches = 1  # that the script has received in an interrupted step
+        self.recomputes_outputs = False  # whether passing over steps gives it the right tensors
         self.mute = Mute()
         self._thread = threading.get_ident()  # of the script
         self._arrived: State | None = None  # variables that are not assigned yet
@@ -181,6 +184,8 @@ class ScriptState:
         if self.replayed is None:
             return Outcome()
         outcome = self.replayed.restore(saved, self.variables(), is_main, is_own)
+        if self.recomputes_outputs:
+            outcome.withheld = outcome.inexact = []
         self._inexact = sorted({*outcome.inexact, *saved.get("inexact", ())})
         return outcome
 
@@ -214,6 +219,7 @@ class ScriptState:
         script = self.variables()
         self._step_start = self._recent(script, script.is_kept)
         if is_repeated:
+            IndexShift.add(script, self._first_indices, self.num_step_batches)
             self._before_attempt = self._step_start, self._capture_all(script)
         else:
             self._report_changes(script, is_new_epoch)
@@ -305,8 +311,9 @@ class ScriptState:
         self._reported_step = num
         with suppress(CheckpointError), ignoring_reads():
             changed = self.replayed.changed(script, self._capture_all(script), is_own=True)
-            if changed.keys() - self._changed:
-                self._changed |= changed.keys()
+            own = changed.keys() - {name for _, name in script.indices()}
+            if own - self._changed:
+                self._changed |= own
                 self._send(ChangedVariables(names=tuple(sorted(self._changed))))
 
     # -- the end of the run -----------------------------------------------------------------------

@@ -1,0 +1,69 @@
+"""Corrects the index of `enumerate` after it has counted the batches of a repeated step twice."""
+
+from __future__ import annotations
+
+import dis
+import sys
+from collections.abc import Collection
+from types import FrameType
+from typing import Any
+
+from coterie.scripts.user_loop.state.muted_code import loop_lines, trace_no_calls
+from coterie.scripts.user_loop.state.script_variables import (
+    Key,
+    ScriptVariables,
+    Variable,
+    for_loops,
+)
+
+
+class IndexShift:
+    """Subtracts a number from an index whenever its `for` statement has assigned to it.
+
+    `enumerate` cannot be set back, so the loop's function is traced until the loop ends.
+    """
+
+    def __init__(self, frame: FrameType, loop: range, name: str) -> None:
+        self._loop = loop
+        self._name = name
+        self._is_assigned = True  # by the time of the next line
+        self._earlier = sys.gettrace(), frame.f_trace
+        self.num = 0
+        frame.f_trace = self._trace
+        sys.settrace(trace_no_calls)
+
+    @classmethod
+    def add(cls, script: ScriptVariables, indices: Collection[Key], num: int) -> None:
+        """Shift the index of the `enumerate` that now waits for a batch, if there is one."""
+        for scope, name in indices:
+            _, frame = script.scopes.get(scope, (None, None))
+            loops = for_loops(frame.f_code).items() if frame else ()
+            for loop, names in loops:
+                if frame and loop.start == frame.f_lasti and names[:1] == [name]:
+                    cls._add_to(frame, loop, name, num)
+
+    @classmethod
+    def _add_to(cls, frame: FrameType, loop: range, name: str, num: int) -> None:
+        # The count of a `range` also decides when the loop ends, so shifting it is not enough.
+        header = (
+            each.argval
+            for each in dis.get_instructions(frame.f_code)
+            if each.positions and each.positions.lineno == frame.f_lineno
+        )
+        if "enumerate" in header:
+            shift = getattr(frame.f_trace, "__self__", None)
+            (shift if isinstance(shift, cls) else cls(frame, loop, name)).num += num
+
+    def _trace(self, frame: FrameType, event: str, argument: object) -> Any:
+        body = range(self._loop.start, self._loop.stop - 2)
+        has_left = event == "line" and frame.f_lineno not in loop_lines(frame.f_code, body)
+        if has_left or (event == "line" and frame.f_lasti < self._loop.start - 2):
+            tracer, frame.f_trace = self._earlier
+            sys.settrace(tracer)
+        elif event == "line" and frame.f_lasti <= self._loop.start:
+            self._is_assigned = True
+        elif event == "line" and self._is_assigned:
+            self._is_assigned = False
+            variable = Variable(frame.f_locals, self._name, frame)
+            variable.assign(variable.value - self.num)
+        return frame.f_trace
