@@ -1,16 +1,19 @@
 """A run that is resumed with changed data scores no row that it has trained on."""
 
+import json
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from coterie.config.job import load_job, load_run_job
+from coterie.data.samples.image_folder import list_labelled
+from coterie.data.samples.image_split import split_images
 from coterie.data.samples.split_record import SPLIT_FILE, SplitRecord
 from coterie.errors import JobError
 from coterie.launch.start.earlier_split import earlier_split
 from coterie.tasks.building import table_task
-from tests.support.image_jobs import run
+from tests.support.image_jobs import run, write_images
 
 RUN = Path("runs/t")
 VALUES = np.random.default_rng(0).random((200, 2)).round(6)
@@ -110,3 +113,25 @@ def test_agents_in_other_processes_write_and_follow_the_record():
     second = SplitRecord.read(RUN / SPLIT_FILE)
     assert {*first.held} < {*second.held}
     assert len(second.trained) + len(second.held) == 150
+
+
+def test_a_run_from_a_parent_scores_no_trained_row_and_evaluate_repeats_its_score(sides):
+    start()
+    trained, _ = sides[-1]
+    write(map(int, [*range(100, 110), *trained]))
+    summary = json.loads(run("train", "t.csv", "--from", "t", "--json").stdout.splitlines()[-1])
+    assert sides[-1] == [trained, {*range(100, 110)}]
+    write(range(100, 110))
+    found = json.loads(run("evaluate", "runs/t-2", "t.csv", "--json").stdout)
+    assert found["rmse"] == pytest.approx(-summary["best"][0]["metrics"]["negative_rmse"], rel=1e-5)
+
+
+def test_a_run_from_a_parent_scores_no_trained_image():
+    write_images("photos", num=10)
+    run("train", "photos", "--epochs", "1")
+    train, test = split_images(list_labelled(Path("photos"))[0], 0.2)
+    for image in test:
+        image.path.unlink()
+    train[0].path.rename(train[-1].path.with_name("relabelled.png"))
+    refusal = run("train", "photos", "--from", "photos", exit_code=2).stderr
+    assert "already been trained on all" in " ".join(refusal.split())

@@ -33,7 +33,7 @@ peft = pytest.importorskip("peft")
 
 TOKENS = torch.arange(5, 17)[None]
 FULL = ["lm_head", "embed_tokens", "input_layernorm", "down_proj"]
-PAIRS = [{"prompt": f"{n}?", "chosen": "Yup", "rejected": "No"} for n in range(8)]
+PAIRS = [{"prompt": f"{n}!", "chosen": "Yup", "rejected": "No"} for n in range(8)]
 STILL = "--lr=1e-12"
 
 
@@ -288,3 +288,18 @@ def test_from_starts_where_a_run_ended_and_records_it(base_model):
     stage("base", "second", "--from=first", STILL)
     assert_same("first", "second")
     assert read_parent(Path("runs/second")).folder == str(Path("runs/first").resolve())
+
+
+def test_a_later_stage_scores_no_prompt_that_an_earlier_one_has_trained_on(base_model):
+    def write_chats(numbers, response):
+        records = ({"prompt": f"{n}?", "response": response} for n in numbers)
+        Path("few.jsonl").write_text("\n".join(map(json.dumps, records)))
+
+    write_chats(range(20), "No")
+    stage("base", "first", "--validation=0", "--no-compare", data="few.jsonl")
+    write_chats(reversed(range(22)), "Yup")
+    _, screen = stage("first", "second", "--validation=0.5", "--no-compare", data="few.jsonl")
+    assert "20 for training and 2 for validation" in screen
+    pairs = ({**PAIRS[0], "prompt": f"{n}?"} for n in range(8))
+    Path("pairs.jsonl").write_text("\n".join(map(json.dumps, pairs)))
+    assert "already been trained on all" in finetune(arguments="second pairs.jsonl")[0]["error"]
