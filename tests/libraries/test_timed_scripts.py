@@ -18,6 +18,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SCRIPT = "counting.py"
 NUM_TRAIN = 323
 WHOLE = "--strategy=chain(Timed(4, batch=8), Reduce(), Outer(1.0))"
+# Otherwise, a resumed Accelerate loop runs backward passes on the batches that it passes over.
+DECLARED = "--set=loss_reduction=mean"
 DIVIDED = "--strategy=chain(Timed(2, batch=6), Reduce(), Outer(1.0))"
 
 
@@ -160,7 +162,7 @@ def test_a_loop_that_no_longer_suits_timed_rounds_continues_in_fixed_ones(runs: 
     options = {"loop": "accelerate", **change}
     stop_in_timed_rounds(runs, options)
     (runs.shared / "evaluated.jsonl").unlink()
-    train(runs, options, "--strategy=auto", "--resume", num_agents=2)
+    train(runs, options, "--strategy=auto", "--resume", DECLARED, num_agents=2)
     assert "Timed" not in last_strategy(runs)
     shared, plain = (counts(rows(each, "trained")) for each in (runs.shared, runs.plain))
     assert shared >= plain
@@ -169,7 +171,10 @@ def test_a_loop_that_no_longer_suits_timed_rounds_continues_in_fixed_ones(runs: 
 
 @pytest.mark.parametrize(
     ("loop", "flags"),
-    [("trainer", ["--strategy=auto", "--exact"]), ("accelerate", ["--strategy=local-sgd(2)"])],
+    [
+        ("trainer", ["--strategy=auto", "--exact"]),
+        ("accelerate", ["--strategy=local-sgd(2)", DECLARED]),
+    ],
 )
 def test_a_stopped_run_resumes_in_fixed_rounds(runs: Runs, loop: str, flags: list[str]):
     options = {"loop": loop, "signals": [[10, "command"]], "step_s": 0.05}
