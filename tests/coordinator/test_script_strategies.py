@@ -8,7 +8,7 @@ from coterie.coordinator.decisions.replanning import usable_strategies
 from coterie.coordinator.user_scripts import restore_division
 from coterie.runs.log import events
 from coterie.sync.parser import parse
-from coterie.transport.control.messages import BatchDivision, WeightsUsed
+from coterie.transport.control.messages import BatchDivision, Scores, WeightsUsed
 from coterie.transport.control.script_barriers import ScriptBarriers
 from tests.support.coordinator_harness import SCRIPT_JOB
 
@@ -124,3 +124,12 @@ def test_a_plan_names_the_declaration_if_gathering_outputs_is_slow(harness, num_
     )
     h = start(harness, division=division)
     assert str(h.events_of(events.ScriptMode(text="").kind)).count("loss_reduction") == is_advised
+
+
+def test_the_scripts_restart_if_their_best_weights_were_lost_on_the_way(harness):
+    h = start(harness, local_obstacle="it is a test")
+    run_blocks(h, 2)
+    h.send("a", Scores(round=1, metrics={"accuracy": 0.9}, seconds=0.0, has_best_weights=True))
+    h.kill("a")
+    h.run_until(lambda: h.run.is_model_lost or len(h.run.planning.plan.shares) == 2)
+    assert "best weights" in h.run.failure

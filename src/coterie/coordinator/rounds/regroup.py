@@ -240,6 +240,8 @@ def recover_group(run: Run) -> Steps:
         ledger.roll_back(ack.round, ack.last_valid_round, membership.group.members)
         if has_lost_local_steps(run):
             _repeat_local_steps(run)
+        if run.job.script is not None and run.results.has_lost_best:  # Only it can score again.
+            restart_scripts(run, "An agent was lost before it had sent its best weights.")
         follow_new_group(run)
     log_ledger(run)
     reason = _take_abort_reason(membership, old_members - membership.members.keys())
