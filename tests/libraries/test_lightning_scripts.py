@@ -200,15 +200,18 @@ def test_a_second_fit_is_refused(tmp_path, monkeypatch):
     assert refusal("shared/second-training") in f"{reason} {orders.sent}"
 
 
-WITH_ATTRIBUTES = """import pathlib, torch
+WITH_ATTRIBUTES = """import pathlib, torch, torchmetrics
 class Net(BoringModel):
     def __init__(self):
         super().__init__()
         self.phase, self.sizes, self.center = "warm-up", [], torch.zeros(())
+        self.mean = torchmetrics.MeanMetric()
     def training_step(self, batch, index):
         self.sizes.append(self.layer.bias.sum().item())
         self.center += self.sizes[-1]
         self.phase = "main"
+        self.mean(self.center)
+        self.log("all", self.mean)
         return self.layer(batch).sum()
 torch.manual_seed(0)
 model, data = Net(), torch.utils.data.DataLoader(torch.ones(8, 32), 4)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import io
 import logging
@@ -25,6 +26,7 @@ from coterie.scripts.ranks.restore.capture import (
     Capture,
     SizeLimits,
     State,
+    child,
     digest_of,
     identity,
     is_foreign_wrapper,
@@ -56,6 +58,7 @@ class ScriptCapture(Capture):
         super().__init__({}, start, self._is_restored_elsewhere)
         self.weights = weights
         self._others = others
+        self._skipped: set[str] = set()
         self._datasets: tuple[str, ...] = ()
         self._paths.update({identity(each): path for path, each in weights.items()})
         self._weight_ids = set(map(id, weights.values()))
@@ -81,6 +84,10 @@ class ScriptCapture(Capture):
         is_sample = cls not in SCALARS and not is_own_module(cls.__module__)
         if is_sample and path.startswith(self._datasets):  # Only its settings are state.
             return "ignored", None
+        if path in self._skipped:
+            return "ignored", None
+        if issubclass(cls, nn.Module):
+            self._skipped.update(child(path, name) for name in _framework_attributes(cls))
         if issubclass(cls, Dataset):
             self._datasets += (path + SEPARATOR,)
         kind, content = super()._describe(path, value, limits)
@@ -119,6 +126,15 @@ class ScriptAssignment(Assignment):
             return super()._create(kind, name)
         cls = self._classes[name]
         return tuple.__new__(cls) if issubclass(cls, tuple) else object.__new__(cls)
+
+
+@functools.cache
+def _framework_attributes(cls: type) -> frozenset[str]:
+    """Return Lightning's own attributes of a module. Some hold addresses within one process."""
+    for base in cls.__mro__:
+        if base.__name__ == "LightningModule" and base.__module__.startswith(_FRAMEWORKS):
+            return frozenset(vars(base()).keys() - vars(nn.Module()).keys())
+    return frozenset()
 
 
 def _is_output(value: object) -> bool:
