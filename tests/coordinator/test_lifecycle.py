@@ -352,7 +352,8 @@ def test_a_script_that_still_evaluates_decides_about_the_end(harness, dies):
     h.send("c", messages.ScriptOutput(text="well done"))
     h.send("c", messages.UserLoopEnded())
     h.run_to_end()
-    assert h.run.failure == ""
+    assert h.run.is_model_lost == bool(dies)  # A lost main process may not have saved.
+    assert dies or h.run.failure == ""
     assert "well done" in [event["text"] for event in h.events if event["kind"] == "said"]
     assert is_each_sample_used_once(h, num_epochs=1)
 

@@ -137,7 +137,8 @@ def test_the_serial_dates_of_excel_are_read_among_dates_and_reported_alone():
     days = [date(2024, 1, 1) + timedelta(3 * n) for n in range(60)]
     serials = [(day - date(1899, 12, 30)).days for day in days]
     spec, notes = fit([*days[:30], *serials[30:]])
-    assert spec.columns[0] == fit(days)[0].columns[0]
+    assert spec.columns[0].kind == "date"
+    assert read(spec, *serials) == read(spec, *days)
     assert "read as Excel's number for 2024-03-31" in notes
     spec, notes = fit(serials)
     assert spec.columns[0].kind == "number"

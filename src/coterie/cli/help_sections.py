@@ -55,8 +55,9 @@ OPTION_SECTIONS = {
         **_TRAINING,
     },
     "finetune": {
-        EVERYDAY: "name epochs lora full bits agents invite resume from dry-run",
-        "Training": "steps batch lr full-modules max-length seed compare trust-remote-code set",
+        EVERYDAY: "name epochs lora bits agents invite resume from dry-run",
+        "Training": "steps batch lr full full-modules max-length seed compare trust-remote-code "
+        "set",
         "Data": "validation encoding columns label objective keep ignore system-prompt "
         "template-option",
         "Rewards and teachers": "reward tool teacher teacher-bits group-size max-new-tokens "
