@@ -13,6 +13,7 @@ from coterie.config.table_spec import TableSpec
 from coterie.data.features.dates import parse_date, parse_time
 from coterie.data.features.table_encoding import read_columns
 from coterie.data.features.table_fitting import SchemaOptions, fit_table
+from coterie.data.features.table_split import Split
 from coterie.data.features.tags import find_combination
 from coterie.data.tables.csv_table import CsvTable, parse_csv
 from coterie.data.tables.sum_rows import without_sums
@@ -136,9 +137,8 @@ def test_dates_without_a_year_have_no_weekday():
 def test_the_serial_dates_of_excel_are_read_among_dates_and_reported_alone():
     days = [date(2024, 1, 1) + timedelta(3 * n) for n in range(60)]
     serials = [(day - date(1899, 12, 30)).days for day in days]
-    spec, notes = fit([*days[:30], *serials[30:]])
-    assert spec.columns[0].kind == "date"
-    assert read(spec, *serials) == read(spec, *days)
+    spec, notes = fit([*days[:30], *serials[30:]], split=Split("none"))
+    assert spec.columns[0] == fit(days, split=Split("none"))[0].columns[0]
     assert "read as Excel's number for 2024-03-31" in notes
     spec, notes = fit(serials)
     assert spec.columns[0].kind == "number"
