@@ -19,7 +19,7 @@ from coterie.tasks.reinforcement import PPO
 from coterie.tasks.sharing.datasets import RemoteTensors
 from tests.support.source_tree import SRC
 
-MAX_STARTER_MODULES = 400
+MAX_STARTER_MODULES = 450  # with about 40 for the check of the delivered model
 OTHER_KINDS = (
     "coterie.llm",
     "coterie.tasks.environments",

@@ -19,7 +19,7 @@ from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.runs.folder.delivery import mark_undeliverable
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.preprocessing import arrange_inputs
-from coterie.serving.loading.load import build_from_job
+from coterie.serving.loading.build import build_from_job
 from coterie.serving.loading.source import Source
 from coterie.serving.models.torch_model import call_module, name_outputs
 from coterie.tasks.datasets.data_signature import datasets_of, name_inputs

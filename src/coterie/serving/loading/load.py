@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import pkgutil
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -28,7 +27,6 @@ from coterie.data.pretrained.adapter_folder import apply_adapter
 from coterie.data.pretrained.base_files import base_name, check_processor, configuration_warning
 from coterie.errors import CheckpointError, JobError, quoted
 from coterie.machine.compute.torch_device import best_device, device_for, fork_random_state
-from coterie.machine.dependencies.torch_internals import COMPILED_PREFIX
 from coterie.runs.checkpoints.best_weights import logged_scores, read_score
 from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights
@@ -36,13 +34,17 @@ from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
+from coterie.serving.loading.build import (
+    build_from_job,
+    load_weights,
+    seeded_as_trained,
+)
 from coterie.serving.loading.in_bits import bits_warning, load_in_bits
 from coterie.serving.loading.language_run import build_language_model, with_trained
 from coterie.serving.loading.pretrained import load_pretrained, open_adapter
 from coterie.serving.loading.source import Source
 from coterie.serving.models.huggingface import tokenizer_name
 from coterie.serving.models.policy import add_actions, remove_actions, serve_actions
-from coterie.tasks.base import Weights
 from coterie.tasks.building.dataset_task import model_source
 from coterie.tasks.building.reinforcement_task import reinforcement_task
 from coterie.tasks.datasets.data_signature import describe_data
@@ -52,12 +54,9 @@ from coterie.tasks.reinforcement.actor_critic import ActorCritic
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.episodes import SAMPLED
 from coterie.tasks.unstored_weights import check_unstored
-from coterie.training.random_state import initial_seed
 from coterie.training.serialization import find_difference
 
 Entry = TypeVar("Entry")
-# Added by DataParallel, compile and trainers.
-WRAPPER_PREFIXES = ("module.", COMPILED_PREFIX, "model.")
 MAX_TRIES = 3  # An active run may delete a checkpoint while it is being read.
 
 ModelSource = nn.Module | Callable[[], nn.Module] | str | ReinforcementTask
@@ -75,57 +74,6 @@ def read_weights(path: Any) -> dict[str, Tensor]:
             f"{path} is not a valid safetensors file ({error}). Save the weights with "
             "safetensors.torch.save_file(model.state_dict(), path)."
         ) from error
-
-
-@contextmanager
-def seeded_as_trained(source: Source, spec: AnySpec | None = None) -> Iterator[None]:
-    """Seed the building of a model as its run did, for random constants outside its state dict."""
-    with fork_random_state():
-        for each in (spec, *getattr(spec, "tasks", {}).values()):
-            if isinstance(ref := getattr(each, "trunk", getattr(each, "model", None)), CallableRef):
-                model_source(ref, source.root)  # An import may draw numbers or set a seed.
-        with initial_seed(source.job.seed if source.job else 0, cpu_only=True):
-            yield
-
-
-def build_from_job(source: Source, weights: Weights, signature: Signature) -> nn.Module:
-    """Build the model that a job describes, and load the trained weights into it."""
-    spec = source.spec
-    assert spec is not None
-    assert spec.model_builder is not None
-    build = pkgutil.resolve_name(spec.model_builder)
-    with seeded_as_trained(source, spec):
-        return load_weights(*build(spec, source.root, weights, signature))
-
-
-def load_weights(module: nn.Module, weights: Weights) -> nn.Module:
-    """Load weights into a module, and return it in evaluation mode."""
-    module.load_state_dict(fitting_weights(module, weights))
-    return module.eval()
-
-
-def fitting_weights(module: nn.Module, weights: Weights) -> Weights:
-    """Rename weights to the module's own keys, or raise `CheckpointError` on a mismatch."""
-    own_state = module.state_dict(keep_vars=True)
-    fitting = (
-        _with_shared({name.removeprefix(prefix): v for name, v in weights.items()}, own_state)
-        for prefix in ("", *WRAPPER_PREFIXES)
-    )
-    found = next((each for each in fitting if not find_difference(own_state, each)), None)
-    if found is None:
-        raise CheckpointError(
-            f"The weights do not fit {type(module).__name__}: "
-            f"{find_difference(own_state, weights).rstrip('.')}. Name the model that was trained, "
-            "as module:callable."
-        )
-    return found
-
-
-def _with_shared(weights: Weights, own_state: Weights) -> Weights:
-    """Add the other names of tied weights, which safetensors stores only once."""
-    stored = {id(own): weights[name] for name, own in own_state.items() if name in weights}
-    shared = {name: stored[id(own)] for name, own in own_state.items() if id(own) in stored}
-    return {**shared, **weights}
 
 
 @dataclass(frozen=True)

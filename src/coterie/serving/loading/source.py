@@ -16,7 +16,6 @@ from coterie.data.pretrained.hub.failures import DownloadError
 from coterie.data.pretrained.model_cache import NAME_FILE
 from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, download, is_hub_name
 from coterie.errors import JobError
-from coterie.llm.gguf.cache import converted_folder
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
 from coterie.runs.checkpoints.stored_weights import newest_version as newest_run_version
 from coterie.runs.folder.delivery import NOT_REPRODUCED, is_undeliverable
@@ -51,6 +50,8 @@ class Source:
         if path.is_file() and path.suffix == WEIGHTS_SUFFIX:
             return cls(path, path.stem)
         if is_gguf(source) and (path.is_file() or not is_run(str(source), Path(runs))):
+            from coterie.llm.gguf.cache import converted_folder
+
             return cls(converted_folder(source), model_name(source))
         suffixes = {each.suffix.lower() for each in path.glob("*")}
         has_only_gguf = ".gguf" in suffixes and WEIGHTS_SUFFIX not in suffixes

@@ -21,12 +21,11 @@ from coterie.runs.signature import Signature
 from coterie.serving.inputs.float_inputs import convert_rejected_floats
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
 from coterie.serving.inputs.preprocessing import require_preprocessing
+from coterie.serving.loading.build import fitting_weights, seeded_as_trained
 from coterie.serving.loading.load import (
     TrainedModel,
     built_by_user,
-    fitting_weights,
     read_stored,
-    seeded_as_trained,
 )
 from coterie.serving.loading.open import describe_model
 from coterie.serving.loading.source import Source
