@@ -47,7 +47,7 @@ def test_a_policy_without_evaluations_has_not_seen_its_first_returns():
 
 def test_the_scheduler_of_a_script_of_format_1_is_its_only_one():
     stored = stored_learner("version_1/loop/runs/train")["scheduler"]
-    added = {"takes_value": False, "start": None, "others": []}
+    added = {"takes_value": False, "num_calls": 0, "is_ahead": False, "others": []}
     assert checkpoints.migrate_script_schedules(stored) == stored | added
 
 
@@ -61,7 +61,9 @@ def test_only_a_plateau_scheduler_took_a_value(is_plateau):
 
 def test_a_loop_keeps_what_it_has_saved():
     stored = stored_learner("version_3/ddp/runs/train")["script"]
-    assert checkpoints.migrate_script_loop(stored) == stored | {"loop_starts": {}, "numbers": {}}
+    step = stored["step"] | {"indices": [], "site": 0, "number": 1}
+    added = {"loop_starts": {}, "assigned": [], "running": [], "step": step}
+    assert checkpoints.migrate_script_loop(stored) == stored | added
 
 
 @pytest.mark.parametrize("scheduler", [{"last_epoch": 2}, [{"last_epoch": 2}]])
@@ -74,7 +76,7 @@ def test_only_missing_entries_are_filled_in():
     assert checkpoints.migrate_federation_meta({}, {"w": 1}) == {"frozen": {"w": 1}}
     assert checkpoints.migrate_federation_meta({"frozen": {}}, {"w": 1}) == {"frozen": {}}
     progress = checkpoints.migrate_lightning_progress({"folder": "then"}, "now")
-    assert progress == {"folder": "then", "others": {}}
+    assert progress == {"folder": "then", "has_parts": False}
     buffer = checkpoints.migrate_replay_buffer({"priorities": [1.0, 2.0]})
     assert (buffer["gaps"], buffer["ages"]) == ([0, 0], [])
     assert checkpoints.migrate_table_collector({"visits": 3}) == {"visits": 3, "allowed": {}}

@@ -5,7 +5,6 @@ import signal
 import pytest
 import torch
 
-from coterie.transport.control import messages
 from tests.support.ordered_scripts import CTRL_C, MEMBERSHIP, SAVE, STOP, Orders, offer_epoch, run
 from tests.support.script_threads import steps
 
@@ -97,8 +96,7 @@ def test_a_stop_and_a_resume_report_what_one_run_does(
     assert "ending" not in str(reports(first))
     second = Orders(MEMBERSHIP, *train(num_steps, 6), *end)
     run(tmp_path, text, second, files=first.checkpoint)
-    is_repeated = loop is RANGE and has_asked_for_batch  # It passes over the finished epoch.
-    assert reports(first) + reports(second)[is_repeated:] == reports(whole)
+    assert reports(first) + reports(second) == reports(whole)
     assert "data-warning" not in first.kinds() + second.kinds()
 
 
@@ -160,9 +158,9 @@ def test_a_limit_ends_a_script_that_calls_next(tmp_path, follows_advice):
     assert ("this script ends here" in str(orders.sent)) != follows_advice
 
 
-def test_epochs_after_a_limit_see_the_final_weights(tmp_path):
+def test_epochs_after_a_limit_print_nothing(tmp_path):
     orders = Orders(MEMBERSHIP, *train(0, 1), STOP)
     run(tmp_path, HEAD + PREPARE + RANGE + ENDING, orders)
-    assert [line.split()[2] for line in reports(orders)] == [reports(orders)[0].split()[2]] * 4
-    (warning,) = (each for each in orders.sent if isinstance(each, messages.DataWarning))
-    assert "reached its limit" in warning.text
+    bias = reports(orders)[0].split()[2]
+    assert reports(orders) == [f"report 0 {bias}", f"report ending {bias}"]
+    assert "data-warning" not in orders.kinds()

@@ -238,7 +238,7 @@ def test_a_schedule_by_passes_moves_between_a_stop_and_the_next_pass(
         'me.print("pass", number, num)',
         'me.print("pass", number, optimizer.param_groups[0]["lr"])\n    scheduler.step()',
     )
-    save = messages.SendState(group_version=1, ticket=2, includes_model=True)
+    save = messages.SendState(group_version=1, ticket=2, includes_model=True, runs_on=True)
     orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), save, STOP)
     run(tmp_path, text, orders, "3")
     assembly = FileAssembler()

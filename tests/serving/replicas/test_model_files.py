@@ -16,7 +16,7 @@ def test_weights_and_signature_are_found_in_the_new_folder(tmp_path):
     weights.write_bytes(b"weights")
     source = SimpleNamespace(
         weights=lambda step: SimpleNamespace(path=weights, version="40", shards=()),
-        signature=lambda: signature, task="greek", learner="greek",
+        signature=lambda: signature, task="greek", learner="greek", check_delivered=lambda: None,
     )  # fmt: skip
     sent = ModelFiles.read(source, "best")
     folder = tmp_path / "copy"

@@ -294,9 +294,8 @@ class LoopState(ScriptState):
         state = self._pending
         assert state is not None
         try:
-            self._reach(state)
-        except LoopEnded:  # The worker's next request finds that too.
-            pass
+            with suppress(LoopEnded):  # The worker's next request finds that too.
+                self._reach(state)
         except CoterieError as error:
             self._refusal = error
         self._has_reached_step = True
