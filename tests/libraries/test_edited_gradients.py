@@ -71,4 +71,4 @@ def read(model):
 @pytest.mark.parametrize("edit", [*EDITS, clip, read])
 @pytest.mark.parametrize("script", [with_accelerate, with_lightning, with_trainer])
 def test_an_edit_after_every_micro_batch_is_exact(script, edit):
-    assert_exact(partial(script, edit), may_cut=edit is read)
+    assert_exact(partial(script, edit), may_cut=edit is read and script is with_trainer)

@@ -175,7 +175,8 @@ def restore_division(run: Run, past_events: Iterable[Mapping[str, Any]]) -> None
     """Adopt the division and the output folders that were agreed under an earlier coordinator."""
     for event in (each for each in past_events if each["kind"] == "agreed"):
         if event["key"] == _PARTS_KEY:
-            division = messages.BatchDivision(cuts="never", num_parts=int(event["value"]))
+            num_parts = int(event["value"])
+            division = messages.BatchDivision(cuts="never", num_parts=num_parts, needs_main=True)
             run.progress.batch_division = run.progress.restored_division = division
         if event["key"] == OBSTACLE_KEY:
             run.progress.local_obstacle = event["value"]

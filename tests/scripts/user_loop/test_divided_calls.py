@@ -53,6 +53,26 @@ class Keeping(Net):
         return self.layers[1:](self.hidden)
 
 
+class Codebook(Net):
+    def __init__(self):
+        super().__init__()
+        self.centre = nn.Parameter(torch.zeros(3), requires_grad=False)
+
+    def forward(self, x):
+        outputs = self.layers(x - self.centre)
+        self.centre.data.lerp_(x[0], 1e-7)
+        return outputs
+
+
+class LimitedEmbedding(Net):
+    def __init__(self):
+        super().__init__()
+        self.table = nn.Embedding(2, 3, max_norm=100.0)
+
+    def forward(self, x):
+        return self.layers(x + self.table((x[:, 0] > 0).long()))
+
+
 def classify(model, x, y):
     logits = model(x)
     return F.cross_entropy(logits, y), logits
@@ -155,6 +175,8 @@ def test_each_accumulated_batch_is_divided():
     [
         (Centring, classify, call_trial.MIXES_ROWS),
         (Keeping, with_hidden, call_trial.KEEPS_VALUES),
+        (Codebook, classify, call_trial.CHANGES_WEIGHTS),
+        (LimitedEmbedding, classify, call_trial.CHANGES_WEIGHTS),
     ],
 )
 def test_a_model_that_cannot_be_divided_receives_whole_batches(net, compute, problem):
@@ -187,7 +209,7 @@ def test_a_loss_on_values_from_a_hook_never_takes_a_divided_step():
 
 def test_a_script_never_reads_an_output_that_was_too_large_to_gather(monkeypatch):
     monkeypatch.setattr(outputs, "MAX_SPARE_BYTES", 0)
-    with pytest.raises(JobError, match="outputs are too large"):
+    with pytest.raises(JobError, match=divided_calls.USED_OUTPUT):
         together(partial(train, net=OwnLoss, compute=own_loss), {"a": 5, "b": 3})
 
 
@@ -252,6 +274,14 @@ def test_a_prefetching_loop_takes_no_extra_step_when_its_calls_begin_to_be_divid
     for agent in together(run, {"a": 5, "b": 3}, whole_at_first):
         assert_close(agent.result[0], run(SingleAgent())[0])
         assert not agent.warnings
+
+
+def test_a_trial_leaves_the_parameters_as_they_were():
+    model = initialised(Codebook())[0]
+    before = model.centre.clone()
+    with pytest.raises(call_trial.Indivisible):
+        call_trial.plan_call(model, Arguments((X,), {}))
+    assert torch.equal(model.centre, before)
 
 
 class Mixup(Net):

@@ -51,6 +51,29 @@ def test_edited_gradients_are_exact(edit, accumulate):
     assert "changes gradients" in advice_of(first)
 
 
+@pytest.mark.parametrize("is_before_step", [True, False])
+def test_the_main_process_reads_the_gradient_of_one_machine(is_before_step):
+    def train(me):
+        model, norms = make_model(), []
+        loader = DataLoader(TensorDataset(*make_samples(NUM_SAMPLES)), STEP_SIZE)
+        model, optimizer, loader = (me or SingleAgent()).prepare(
+            model, torch.optim.SGD(model.parameters(), 0.02), loader
+        )
+        for x, y in loader:
+            optimizer.zero_grad()
+            F.mse_loss(model(x), y).backward()
+            if not is_before_step:
+                optimizer.step()
+            norms.append(sum(each.grad.norm().item() for each in model.parameters()))
+            if is_before_step:
+                optimizer.step()
+        return torch.tensor(norms)
+
+    (first, _), block = run_shared(train, exact=False)
+    torch.testing.assert_close(first.result, train(None))
+    assert block.keeps_whole == is_before_step
+
+
 def test_a_gradient_hook_is_exact():
     assert_exact(script(hook=lambda gradient: gradient.clamp(-0.02, 0.02)), may_cut=False)
 

@@ -453,3 +453,29 @@ def test_stable_rows_that_move_to_another_agent_are_reported(orders, stable_shar
 
     first, *_ = run_agents(training(loop, stable_shares=stable_shares), orders())
     assert ("have moved between agents" in str(first.warnings)) == is_refused
+
+
+def with_closure(me):
+    model, losses = initialised(nn.Linear(3, 1))[0], []
+    optimizer = torch.optim.LBFGS(model.parameters(), max_iter=3, lr=0.3)
+    model, optimizer, loader = me.prepare(model, optimizer, DataLoader(X, 8))
+    for x in loader:
+
+        def closure(x=x):
+            optimizer.zero_grad()
+            loss = (model(x) - 1).square().mean()
+            loss.backward()
+            return loss
+
+        losses.append(optimizer.step(closure).item())
+    return weights_of(model), losses
+
+
+def test_an_optimizer_with_a_closure_takes_one_iteration_for_each_batch():
+    local = {"strategy": "local-sgd(1)"}
+    orders = [each.model_copy(update=local) for each in steps(1, 0, 4, {"a": 8})]
+    orders = {"a": [group(1, "a"), *orders, offer(1, 1), STOP]}
+    (agent,) = run_agents(with_closure, orders, agents=1, exact=False)
+    torch.testing.assert_close(agent.result, with_closure(SingleAgent()))
+    with pytest.raises(JobError, match="--agents 1"):
+        run_agents(with_closure, orders, exact=False)

@@ -35,7 +35,7 @@ def script_shares(run: Run, planned: Mapping[str, int]) -> tuple[Mapping[str, in
         return shares, False
     whole = round_to_micro_batches(shares, division.num_parts)
     first = next(iter(run.membership.group.members), "")
-    if division.num_parts == 1 and _can_take_all(run, first, shares, division.cuts == "untested"):
+    if division.num_parts == 1 and _can_take_all(run, first, shares, division):
         whole = dict.fromkeys(shares, 0) | {first: sum(shares.values())}
     is_balanced = all(whole[name] <= MAX_WHOLE_SLOWDOWN * shares[name] for name in shares)
     keeps_agents = all(whole[name] for name in shares if shares[name])
@@ -58,11 +58,13 @@ def _correct_plan(run: Run, whole: Mapping[str, int]) -> None:
         run.outbox.log(events.ScriptMode(text=text))
 
 
-def _can_take_all(run: Run, name: str, shares: Mapping[str, int], is_trial: bool) -> bool:
+def _can_take_all(run: Run, name: str, shares: Mapping[str, int], division: BatchDivision) -> bool:
     member = run.membership.members.get(name)
     if member is None or member.device is None or member.device.max_batch < sum(shares.values()):
         return False
-    min_speed = MIN_FIRST_TRIAL_SPEED if is_trial else MIN_FIRST_SPEED
+    if division.needs_main and name in shares:
+        return True
+    min_speed = MIN_FIRST_TRIAL_SPEED if division.cuts == "untested" else MIN_FIRST_SPEED
     return shares.get(name, 0) >= min_speed * max(shares.values())
 
 

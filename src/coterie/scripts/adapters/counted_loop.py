@@ -77,6 +77,8 @@ class CountedLoop(ScriptLoop):
     def finish_gradient(self) -> None:
         norms = [clip() for clip in self._clips]
         self.gradient_norm = norms[-1] if norms else None
+        if self.calls is not None:
+            self._keep_applied()
 
     def count_round(self, number: int, agent: str, leases: Mapping[str, Lease]) -> None:
         """Assign the framework's next steps to a round that begins."""
@@ -120,6 +122,7 @@ class CountedLoop(ScriptLoop):
     def begin_step(self) -> None:
         """Forget the clipping of the previous step."""
         self._clips = []
+        self.hide_applied()
         self.num_batches += 1
 
     @contextmanager
@@ -156,6 +159,7 @@ class CountedLoop(ScriptLoop):
         self.num_step_calls = self.num_step_calls + 1
         self._num_dropped = 0
         self._answer_request(loss)
+        self._show_applied()
         self._end_script_if_stopped()
 
     def skip(self) -> None:

@@ -109,6 +109,10 @@ ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
     "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
 )
+CLOSURE_ERROR = (
+    "{name} evaluates its loss several times in a step, which agents cannot share. Run the script "
+    "with --agents 1, and without --exact."
+)
 LOCAL_GATHER_ERROR = (
     "me.gather needs all agents to compute each step together, which this run's strategy does not "
     "guarantee. Start the run with --exact, or with --strategy all-reduce."
@@ -561,6 +565,7 @@ class GroupAgent(ScriptAgent):
         loop.on_cut_step = self.check_buffers
         take_over_clipping(loop.take_over_clip)
         sizes = LoaderSizes(batch_size, accumulate, len(prepared.samples))
+        self._check_closure(prepared.optimizer)
         wants_shares = prepared.stable_shares or needs_closure(prepared.optimizer)
         has_loop = order is not None and not wants_shares
         settings = self.check_settings(prepared.reduction, has_loop)
@@ -586,6 +591,12 @@ class GroupAgent(ScriptAgent):
         for scheduler in prepared.schedulers:
             replacements[id(scheduler)] = SchedulerProxy(self._share_scheduler(scheduler))
         return replacements
+
+    def _check_closure(self, optimizer: Optimizer) -> None:
+        job = self._context.job
+        is_shared = not (self.is_alone or job.is_queued_script)
+        if is_shared and job.strategy == "auto" and needs_closure(optimizer):
+            raise JobError(CLOSURE_ERROR.format(name=type(optimizer).__name__))
 
     def use_loop(
         self, loop: ScriptLoop, prepared: PreparedObjects, count_round: CountRound

@@ -43,6 +43,7 @@ from coterie.scripts.user_loop.thread_handoff import (
     StartWorker,
     StepRequest,
 )
+from coterie.training.optimizer_state import needs_closure
 from coterie.training.parameter_vector import named_parameters
 from coterie.training.user_loop import (
     LoopEnded,
@@ -130,6 +131,8 @@ class ScriptLoop(StepSupply):
         self.turns: EarlySteps | None = None
         self._kept_ids: set[int] = set()  # of the parameters whose `zero_grad` leaves zeros
         self._calls_zero_grad = False
+        self._applied: list[tuple[Tensor, Tensor]] = []  # parameters with their gradients
+        self._shown: list[Tensor] = []  # parameters that have the last step's gradient
         self._is_step_unclear = False  # whether it matters how the script clears its gradients
         self._used_ids: set[int] = set()  # of the parameters that had a gradient in any step
         self._row_holders: tuple[int, set[str]] = -1, set()  # the latest step's epoch and agents
@@ -258,6 +261,22 @@ class ScriptLoop(StepSupply):
             self._clips = []
         if math.isfinite(self.max_norm):
             clip_norm(self.model.parameters(), self.max_norm)
+        self._keep_applied()
+
+    def _keep_applied(self) -> None:
+        """Keep the optimizer's gradient, which the script may read after its step."""
+        if self.turns is None and self._prefetch is None:
+            self._applied = [(p, p.grad) for p in self._parameters if p.grad is not None]
+
+    def _show_applied(self) -> None:
+        for parameter, gradient in self._applied:
+            parameter.grad = gradient
+        self._shown, self._applied = [parameter for parameter, _ in self._applied], []
+
+    def hide_applied(self) -> None:
+        """Clear the last step's gradient, unless the script has done that."""
+        while self._shown:
+            self._shown.pop().grad = None
 
     def _skips_moving_parameter(self) -> bool:
         """Return whether the combined gradient lacks a parameter that zeros would move."""
@@ -377,6 +396,7 @@ class ScriptLoop(StepSupply):
             if self._may_prefetch():
                 return self._give_ahead()
             self._require_step(self.open_step)
+        self.hide_applied()
         while True:
             match self._request:
                 case EpochRequest(data_epoch) if data_epoch < self.num_epochs:
@@ -489,7 +509,7 @@ class ScriptLoop(StepSupply):
         if is_linked := self._has_linked_batches(step):
             check.note_linked_batches(step.is_weight_declared)
         # Where a loss may be cut, that is better than whole micro-batches, which are mirrored.
-        num_parts = self.accumulate if check.problem and not is_linked else 1
+        num_parts = self.accumulate if (check.problem or self.calls) and not is_linked else 1
         check.end_step(num_parts, self._cuts(step))
         if self._cuts(step):
             self.on_cut_step()
@@ -585,6 +605,18 @@ class ScriptLoop(StepSupply):
         else:
             self._submit(step)
 
+    def reopen_step(self, request: object) -> bool:
+        """Open a step again if its optimizer evaluates the closure once more, as LBFGS does."""
+        is_again = (
+            isinstance(request, StepRequest) and request.positions and request == self._request
+        )
+        if not (is_again and self.accumulate == 1 and needs_closure(self.optimizer)):
+            return False
+        assert isinstance(self._request, StepRequest)
+        self.hide_applied()
+        self._give_batch(self._request)
+        return True
+
     def begin_step_call(self) -> OpenStep | None:
         """Record a call of `optimizer.step`, and return the open step unless the call is void."""
         self.num_step_calls += 1
@@ -634,6 +666,7 @@ class ScriptLoop(StepSupply):
         self._num_dropped = 0
         self.has_stepped = True
         self._end_step(loss)
+        self._show_applied()
         self._end_script_if_stopped()
         if self._is_step_unclear:
             raise JobError(UNUSED_PARAMETER_ERROR)
@@ -816,12 +849,16 @@ class SharedOptimizer(OptimizerProxy):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Submit the gradient, wait for the common step, and return the closure's value."""
-        loss = None
-        if closure is not None:
+        if closure is None:
+            return self._loop.step()
+        losses: list[Any] = []
+        request = None
+        while not losses or self._loop.reopen_step(request):
+            request = self._loop.request
             with torch.enable_grad():
-                loss = closure()
-        self._loop.step()
-        return loss
+                losses.append(closure())
+            self._loop.step()
+        return losses[0]
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         self._loop.zero_grad(set_to_none)

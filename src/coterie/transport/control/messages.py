@@ -135,6 +135,7 @@ class BatchDivision(WireMessage):
     num_parts: int = Field(ge=1)  # the most agents that can share a step without a cut
     restart_reason: str = ""  # set if the current step was divided otherwise and cannot be repeated
     advice: str = ""  # why micro-batches stay whole, and what would be faster
+    needs_main: bool = False  # whether the main process must hold the whole gradient
     divides_calls: bool = False  # whether the loop sees whole batches, and only its model a part
     num_exchanges: Count = 0  # within each step, which gather the outputs of such calls
     exchanged_bytes: Count = 0

@@ -15,17 +15,19 @@ import torch
 from torch import Tensor, nn
 
 from coterie.debug_log import log_fallback
+from coterie.errors import JobError
 from coterie.machine.dependencies.torch_internals import BatchNorm, tree_flatten
 from coterie.scripts.user_loop.calls.outputs import Role, loss_weight
 from coterie.scripts.user_loop.calls.rows import PLAIN, Arguments
 from coterie.scripts.user_loop.losses.autograd_graph import StandardLoss, rounding_tolerance
-from coterie.scripts.user_loop.losses.model_calls import leaving_no_trace
+from coterie.scripts.user_loop.losses.model_calls import leaving_no_trace, limits_embeddings
 from coterie.training.random_state import seed_torch
 
 MAX_ROWS = 5  # Few rows are cheap, and differ more from their parts than many do.
 FAILS_ON_PART = "the model does not work on a part of a batch"
 MIXES_ROWS = "the model relates the samples of a batch to each other"
 UNKNOWN_OUTPUT = "the model returns something other than a row for each sample or a standard loss"
+CHANGES_WEIGHTS = "the forward pass changes parameters of the model"
 KEEPS_VALUES = "the model keeps values of a batch in its attributes or buffers"
 
 
@@ -47,14 +49,21 @@ def plan_call(module: nn.Module, arguments: Arguments) -> CallPlan | None:
     Raises:
         Indivisible: If the parts of this call do not give the outputs of the whole.
     """
+    if limits_embeddings(module):
+        raise Indivisible(CHANGES_WEIGHTS)
     num_rows = min(MAX_ROWS, arguments.num_rows)
     problem = Indivisible(FAILS_ON_PART)
     for min_rows in range(1, min(2, num_rows - 2) + 1) or (1,):
         try:
-            with leaving_no_trace(module), warnings.catch_warnings(action="ignore"):
-                return _Trial(module, arguments, num_rows, min_rows).run()
+            with leaving_no_trace(module) as weights, warnings.catch_warnings(action="ignore"):
+                plan = _Trial(module, arguments, num_rows, min_rows).run()
+                if weights.have_changed:
+                    raise Indivisible(CHANGES_WEIGHTS)
+                return plan
         except Indivisible as error:
             problem = error
+        except JobError:
+            raise
         except Exception:  # the script's code may raise anything
             log_fallback("The model failed on a part of a batch.")
     raise problem

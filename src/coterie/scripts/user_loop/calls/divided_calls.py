@@ -38,13 +38,13 @@ from coterie.scripts.user_loop.losses import autograd_graph as graph
 from coterie.scripts.user_loop.steps.step_collectives import Peers
 from coterie.scripts.user_loop.steps.step_share import Share
 from coterie.scripts.user_loop.steps.whole_batch import BatchPart, batch_norm
-from coterie.scripts.user_loop.weight_watch import ignoring_reads
 from coterie.training.random_state import derive_seed, seed_all, seed_torch
 
 MAX_GATHERED_BYTES = 2**28
-MAX_DIFFERING_STEPS = 3  # in a row, after which dividing is given up
+MAX_UNDIVIDED_STEPS = 3  # in a row, after which dividing is given up
 NO_CALL = "the loop does not call the prepared model on tensors with a row for each sample"
 LARGE_OUTPUTS = "the model's outputs are too large to exchange"
+USED_OUTPUT = "the script uses an output of the model that is too large to exchange"
 DIFFERING_CALLS = "the agents' batches or model calls differ, as with a generator without a seed"
 INNER_VALUES = "the loss uses values from inside the model, besides its outputs"
 OTHER_GRADIENTS = "the script computes several gradients on one batch"
@@ -90,7 +90,8 @@ class DividedCalls:
         self._outputs: list[graph.Node] = []  # of this micro-batch's calls that can be divided
         self._inner: list[graph.Node] = []  # the same outputs before they were gathered
         self._is_open = self._is_paused = self._is_in_backward = self._expects_backward = False
-        self._num_differing = 0
+        self._num_steps = self._num_differing = 0
+        self._has_had_call = False  # that could be tested
         self.begin_step()
 
     def begin_step(self, *place: int) -> None:
@@ -113,8 +114,11 @@ class DividedCalls:
         """End a step that this agent has trained on, and give up if it had nothing to divide."""
         self.end()
         self._num_differing = self._num_differing + 1 if self._has_differed else 0
-        if self._num_differing >= MAX_DIFFERING_STEPS:
+        if self._num_differing >= MAX_UNDIVIDED_STEPS:
             self.refuse(DIFFERING_CALLS)
+        self._num_steps += 1
+        if self._num_steps >= MAX_UNDIVIDED_STEPS and not self._has_had_call:
+            self.refuse(NO_CALL)
         if self._refusal and not self.num_exchanges:
             self.refuse(self._refusal)
 
@@ -131,7 +135,6 @@ class DividedCalls:
         self._is_open = self._expects_backward = True
         if self.problem:
             return
-        self._refusal = self._refusal or (NO_CALL if not self._plans else "")
         for module in self._modules:
             before = module.register_forward_pre_hook(_Hook(self._before), with_kwargs=True)
             after = module.register_forward_hook(_Hook(self._after), prepend=True, with_kwargs=True)
@@ -204,13 +207,13 @@ class DividedCalls:
         has_gradient = any(tensor.requires_grad for tensor in arguments.tensors)
         if arguments.num_rows < 2 or has_gradient or not arguments.are_plain:
             return None
+        self._has_had_call = True
         key = id(module), module.training, arguments.kind
         if key not in self._plans:
             try:
-                with self._pausing(), ignoring_reads():
+                with self._pausing():
                     if plan := plan_call(module, arguments):
                         self._plans[key] = plan
-                self._refusal = ""
             except Indivisible as error:
                 self._plans[key] = error
         if isinstance(found := self._plans.get(key), Indivisible):
@@ -314,7 +317,7 @@ class DividedCalls:
         self._restart()
 
     def _use_withheld(self) -> NoReturn:
-        self.refuse(LARGE_OUTPUTS)
+        self.refuse(USED_OUTPUT)
         self._restart()
 
     def _share_overflow(self, peers: Peers) -> None:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from coterie.agents.profiling.tensors import tensors_in
 from coterie.debug_log import log_fallback
+from coterie.errors import JobError
 from coterie.scripts.user_loop.losses.autograd_graph import StandardLoss
 from coterie.scripts.user_loop.losses.model_calls import BatchTensor, ModelCall, leaving_no_trace
 from coterie.tasks.datasets.passes import seeded_rng
@@ -63,6 +64,8 @@ class CutTrial:
         try:
             with leaving_no_trace(model), seeded_rng(0), warnings.catch_warnings(action="ignore"):
                 return self._compare(model, *self._batches(fetch))
+        except JobError:
+            raise
         except Exception:  # the script's code does not work on a part
             log_fallback("The script failed on a part of a batch.")
             return False

@@ -34,9 +34,10 @@ from coterie.scripts.user_loop.losses.cut_trial import (
     outputs_and_targets,
     own_losses,
 )
-from coterie.scripts.user_loop.losses.model_calls import ModelCalls
+from coterie.scripts.user_loop.losses.model_calls import ModelCalls, SavedWeights, limits_embeddings
 from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, Reduction
 from coterie.scripts.user_loop.steps.gradient_edits import GradientWatch
+from coterie.scripts.user_loop.steps.gradient_reads import ReadWatch
 from coterie.scripts.user_loop.steps.step_collectives import Peers
 from coterie.tasks.loss_weights import script_weight
 from coterie.transport.control.messages import BatchDivision
@@ -53,8 +54,8 @@ LINKED = "the loop fetches batches early or carries state between them"
 DETERMINISTIC = "a deterministic run cannot change how it divides them"
 EDITED = "the script changes gradients before the optimizer step"
 _DECLARE = "declare a mean or a sum over independent samples with `--set loss_reduction=mean|sum`"
-READ_NORM = "the script reads the norm of its gradient before the optimizer step"
-BUFFERS = "training changes buffers of the model"
+READ = "the script reads its gradients or their norm before the optimizer step"
+BUFFERS = "the forward pass changes buffers or parameters of the model"
 TURNS = "several optimizers step in turns"
 _DECLARE_SHARES = (
     "give the loop only each agent's samples with `--set loss_reduction=mean|sum` if its loss is a "
@@ -68,9 +69,9 @@ EDITED_ADVICE = (
     f"One agent computes each step, because {EDITED}. For more parallelism, add penalties to the "
     "loss, and clip only once in each step, with `clip_grad_norm_` or `clip_grad_value_`."
 )
-READ_NORM_ADVICE = (
-    f"One agent computes each step, because {READ_NORM}. For more parallelism, read the result of "
-    "`clip_grad_norm_` only after `optimizer.step()`."
+READ_ADVICE = (
+    f"One agent computes each step, because {READ}. For more parallelism, read them only after "
+    "`optimizer.step()`."
 )
 APPROXIMATE_WARNING = (
     "The strategy that you have named cuts micro-batches although {problem}, so the result only "
@@ -143,6 +144,7 @@ class LossCheck:
         self._batch: Any = None
         self._items: Sequence[Any] = ()
         self._buffers: list[tuple[Tensor, Tensor]] = []  # and their values before the batch
+        self._weights: SavedWeights | None = None
         self._first_weights: list[Tensor] | None = None
         self._first_terms: set[str] | None = None
         self._trial: CutTrial | None = None
@@ -163,11 +165,12 @@ class LossCheck:
         if self.problem == DECLARED:
             return division(cuts="never")
         if self.problem and self.settings.is_exact:
-            return division(cuts="never", advice=self._advice(num_parts))
+            advice = self._advice(num_parts)
+            return division(cuts="never", advice=advice, needs_main=self.problem in (EDITED, READ))
         if self.problem:
             return division(cuts="inexact")
         if self.settings.is_exact and not self._is_confirmed:
-            return division(cuts="untested")
+            return division(cuts="untested", needs_main=calls is not None)
         if calls is None:
             return division(cuts="exact")
         return division(
@@ -184,6 +187,8 @@ class LossCheck:
         """Return the context of a backward pass, after which an exact run looks for edits."""
         if self.settings.is_exact and self._is_declared and not is_filler:
             edits.note_hooks()
+        if self.calls is not None and edits.reads is None:
+            edits.reads = ReadWatch()
         counts_hooks = not (is_filler or self._is_declared)
         return edits.backward(counts_hooks) if self.settings.is_exact else nullcontext()
 
@@ -193,10 +198,9 @@ class LossCheck:
         edits.forget()
         if is_shared and self._is_declared and edits.has_hooks:
             self.settings.warn(HOOK_WARNING)
-        has_read_norm = edits.has_read_norm and self.calls is not None
-        if (edits.has_edits and self.settings.is_exact) or has_read_norm:
+        if (edits.has_edits and self.settings.is_exact) or (edits.reads and edits.reads.has_read):
             self.refuse(EDITED)
-            self.problem = EDITED if edits.has_edits else READ_NORM
+            self.problem = EDITED if edits.has_edits else READ
             if is_shared or (self.calls and self.calls.has_divided):
                 self._request_restart(self._division(1), "`--agents 1`")
 
@@ -227,6 +231,7 @@ class LossCheck:
             self._calls.watch(batch)
             if self.settings.is_exact and not self._is_confirmed:
                 self._buffers = [(each, each.clone()) for each in self._model.buffers()]
+                self._weights = SavedWeights(self._model)
 
     def read(self, loss: Tensor, num_batches: int, is_linked: bool = False) -> Reduction:
         """Check a loss before its backward pass. Return its reduction, or "auto" if it is unknown.
@@ -272,7 +277,9 @@ class LossCheck:
         if any(norm.training or norm.running_mean is None for norm in self._norms):
             self.refuse(BATCH_NORM)
         buffers, self._buffers = self._buffers, []
-        if not all(torch.equal(*pair) for pair in buffers):
+        weights, self._weights = self._weights, None
+        has_changed = weights and (weights.have_changed or limits_embeddings(self._model))
+        if has_changed or not all(torch.equal(*pair) for pair in buffers):
             self.refuse(BUFFERS)
 
     def end_step(self, num_parts: int, has_cut: bool, can_repeat: bool = False) -> bool:
@@ -292,7 +299,7 @@ class LossCheck:
         self._has_read = False
         if self._num_steps >= NUM_TRIAL_STEPS:
             self._confirm()
-        division = self._division(1 if self.problem in (EDITED, READ_NORM, BUFFERS) else num_parts)
+        division = self._division(1 if self.problem in (EDITED, READ, BUFFERS) else num_parts)
         self.settings.tell(division)
         is_wrong = bool(self.problem) and has_cut and self.settings.is_exact
         if is_wrong and not can_repeat:
@@ -305,8 +312,8 @@ class LossCheck:
     def _advice(self, num_parts: int) -> str:
         if self.problem == EDITED:
             return EDITED_ADVICE
-        if self.problem == READ_NORM:
-            return READ_NORM_ADVICE
+        if self.problem == READ:
+            return READ_ADVICE
         can_accumulate = self.problem not in (LINKED, TURNS, BUFFERS)
         remedies = ["accumulate more micro-batches in each step"] if can_accumulate else []
         if self.calls is not None:

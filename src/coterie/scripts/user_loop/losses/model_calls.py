@@ -7,12 +7,15 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import accumulate, compress
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from coterie.agents.profiling.tensors import tensors_in
+from coterie.errors import JobError
 from coterie.machine.compute.torch_device import fork_random_state
 from coterie.machine.dependencies.torch_internals import (
     tree_flatten,
@@ -21,8 +24,14 @@ from coterie.machine.dependencies.torch_internals import (
     write_count,
 )
 from coterie.scripts.user_loop.losses.autograd_graph import Node
+from coterie.scripts.user_loop.steps.gradient_edits import checksum
 from coterie.scripts.user_loop.weight_watch import ignoring_reads
 
+MAX_COPIED_BYTES = 2**28
+CHANGED_WEIGHTS_ERROR = (
+    "The model's forward pass changes large parameters, so Coterie's test of it could not be "
+    "undone. Start a new run with `--set loss_reduction=other`, which leaves out that test."
+)
 TRAINER_COUNT = "num_items_in_batch"  # Trainer passes it to every model that accepts it
 
 
@@ -134,18 +143,65 @@ def _is_copy(own: Tensor, other: Tensor) -> bool:
     return torch.equal(own.to(other).flatten(), other.flatten())
 
 
+def limits_embeddings(model: nn.Module) -> bool:
+    """Return whether a forward pass may rescale embeddings, even if the first ones do not."""
+    tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
+    return any(each.max_norm is not None for each in tables)
+
+
+class SavedWeights:
+    """Shows whether forward passes have changed parameters, as a codebook's update does."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._places = [
+            (module, name, parameter, parameter.detach())
+            for module in model.modules()
+            for name, parameter in module.named_parameters(recurse=False)
+            if not is_lazy(parameter) and _is_dense(parameter) and not parameter.is_meta
+        ]
+        values = sorted((place[-1] for place in self._places), key=lambda each: each.nbytes)
+        self._sums = [(each, checksum(each)) for each in values]
+        fits = (total <= MAX_COPIED_BYTES for total in accumulate(each.nbytes for each in values))
+        self._copies = [(each, each.clone()) for each in compress(values, fits)]
+
+    @property
+    def have_changed(self) -> bool:
+        """Whether a parameter has other values, or has been replaced."""
+        for module, name, parameter, values in self._places:
+            if getattr(module, name) is not parameter or parameter.data_ptr() != values.data_ptr():
+                return True
+        changes = [(checksum(values) != before).cpu() for values, before in self._sums]
+        return any(changes)
+
+    def restore(self) -> None:
+        """Undo such changes, or raise JobError if the parameters were too large to copy."""
+        if not self.have_changed:
+            return
+        for module, name, parameter, values in self._places:
+            parameter.data = values
+            setattr(module, name, parameter)
+        for values, copy in self._copies:
+            values.copy_(copy)
+        if self.have_changed:
+            raise JobError(CHANGED_WEIGHTS_ERROR)
+
+
 @contextmanager
-def leaving_no_trace(model: nn.Module) -> Iterator[None]:
-    """Undo what forward passes do to buffers, attributes of modules and torch's generators."""
+def leaving_no_trace(model: nn.Module) -> Iterator[SavedWeights]:
+    """Undo what forward passes do to weights, attributes of modules and torch's generators."""
     attributes = [(module, dict(vars(module))) for module in model.modules()]
     buffers = [(m, *named) for m in model.modules() for named in m.named_buffers(recurse=False)]
     for module, name, buffer in buffers:
         setattr(module, name, buffer.clone())
-    try:
-        with fork_random_state(), torch.enable_grad(), ignoring_reads():
-            yield
-    finally:
-        for module, name, buffer in buffers:
-            setattr(module, name, buffer)
-        for module, saved in attributes:
-            vars(module).update(saved)
+    with ignoring_reads():
+        weights = SavedWeights(model)
+        try:
+            with fork_random_state(), torch.enable_grad():
+                yield weights
+        finally:
+            for module, name, buffer in buffers:
+                setattr(module, name, buffer)
+            for module, saved in attributes:
+                vars(module).update(saved)
+            weights.restore()

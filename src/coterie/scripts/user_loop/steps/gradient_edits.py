@@ -17,6 +17,7 @@ from torch import Tensor
 
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_internals import has_tensor_hooks, write_count
+from coterie.scripts.user_loop.steps.gradient_reads import ReadWatch
 from coterie.scripts.user_loop.weight_watch import ignoring_reads
 from coterie.training.checksums import Checksums
 
@@ -47,7 +48,7 @@ class _Reading:
         self._sums: list[int] = []
         self._on_gpu = None if all(each.is_cpu for each in values) else Checksums(values)
         if values and self._on_gpu is None:
-            self._sums = torch.stack([*map(_checksum, values)]).tolist()
+            self._sums = torch.stack([*map(checksum, values)]).tolist()
 
     def marks(self, next_needed: _Reading | None = None) -> dict[int, _Mark]:
         """Return the mark of each gradient. `next_needed` shares the wait for the GPU."""
@@ -67,7 +68,7 @@ class GradientWatch:
         self._clipped: set[int] = set()  # the parameters whose clipping was deferred
         self.has_edits = False
         self.has_hooks = False
-        self.has_read_norm = False  # that clipping has returned, before the step
+        self.reads: ReadWatch | None = None  # if the script's figures must be those of one machine
 
     def note_hooks(self) -> None:
         """Look for gradient hooks without counting them as edits."""
@@ -84,6 +85,7 @@ class GradientWatch:
         torch.amp.GradScaler.unscale_ = _watched_unscale  # type: ignore[method-assign]
         self.has_edits |= counts_hooks and self._finds_hooks()
         self.compare()
+        self._stop_reads()
         yield
         self._marks, self._clipped = self._read(), set()
 
@@ -91,6 +93,7 @@ class GradientWatch:
     def paused(self) -> Iterator[None]:
         """Ignore the changes within this block."""
         self.compare()
+        self._stop_reads()
         yield
         if self._marks is not None:
             self._marks = self._read()
@@ -111,33 +114,32 @@ class GradientWatch:
             raise JobError(EDIT_AFTER_CLIP_ERROR)
         self.has_edits |= not now.items() <= before.items() if self.may_drop else now != before
 
-    def note_read_norm(self) -> None:
-        """Note that the script reads the norm that clipping has returned."""
-        self.has_read_norm |= self._marks is not None
-
     def forget(self) -> None:
         """Stop comparing until the next backward pass."""
         self._marks = None
+        self._stop_reads()
+
+    def _stop_reads(self) -> None:
+        if self.reads is not None:
+            self.reads.stop()
 
     def _read(self) -> _Reading:
-        return _Reading(self._get_parameters())
+        self._stop_reads()
+        reading = _Reading(self._get_parameters())
+        if self.reads is not None:
+            self.reads.start(self._get_parameters())
+        return reading
 
     def _clipped_sums(self, marks: dict[int, _Mark]) -> list[int | bytes]:
         return [mark.checksum for key, mark in marks.items() if key in self._clipped]
 
 
-def _checksum(gradient: Tensor) -> Tensor:
+def checksum(gradient: Tensor) -> Tensor:
     """Add up the bits as integers, because a sum of floats would round small edits away."""
     values = gradient.detach()
     values = torch.view_as_real(values.resolve_conj()) if values.is_complex() else values
     dtype = _INTEGERS[values.element_size()]
     return values.view(dtype).sum(dtype=dtype)
-
-
-def note_read_norm() -> None:
-    """Note that this thread reads a norm that may cover only its own gradient."""
-    if (watch := _current.get(None)) is not None:
-        watch.note_read_norm()
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from coterie.scripts.user_loop.losses.autograd_graph import walk
 from coterie.scripts.user_loop.proxies import GradientVersions, gradient_versions
+from coterie.scripts.user_loop.steps.gradient_reads import reading_unseen
 from coterie.scripts.user_loop.steps.micro_batches import (
     MIN_WEIGHT,
     MicroBatch,
@@ -83,8 +84,9 @@ class OpenStep:
         """Whether there is a gradient on which the script could step."""
         gradients = [] if self.is_dropped else self.gradients()
         # `isfinite` would copy each gradient, whereas its largest magnitude takes no memory.
-        values = [g.coalesce().values() if g.is_sparse else g for g in gradients]
-        largest = nn.utils.get_total_norm([each for each in values if each.numel()], math.inf)
+        with reading_unseen(gradients):
+            values = [g.coalesce().values() if g.is_sparse else g for g in gradients]
+            largest = nn.utils.get_total_norm([each for each in values if each.numel()], math.inf)
         return bool(gradients) and math.isfinite(largest)
 
     def gradients(self) -> list[Tensor]:

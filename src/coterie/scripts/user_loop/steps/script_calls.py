@@ -20,9 +20,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from coterie.machine.dependencies.torch_internals import tree_flatten
 from coterie.scripts.user_loop.losses.autograd_graph import LOSS_SCALING
-from coterie.scripts.user_loop.steps.gradient_edits import note_read_norm
+from coterie.scripts.user_loop.steps.gradient_reads import Partial, reading_unseen
 
 Clip = Callable[[], Any]  # clips the gradient that its parameters have when it is called
 # Where a script's calls go: given a call and its parameters, whether it was taken over.
@@ -51,7 +50,6 @@ def _pass_on(clip: Callable[..., Any], own_result: Callable[..., Any]) -> Callab
         def clip_combined() -> Any:
             result = clip(given, *args, **options)
             for norm in returned:
-                norm.__class__ = Tensor
                 norm.copy_(result)
             return result
 
@@ -60,22 +58,10 @@ def _pass_on(clip: Callable[..., Any], own_result: Callable[..., Any]) -> Callab
             return clip(given, *args, **options)
         if (own := own_result(given, *args, **options)) is None:
             return None
-        returned.append(own.as_subclass(_PendingNorm))
+        returned.append(own.as_subclass(Partial))  # The step replaces it by the combined norm.
         return returned[0]
 
     return passes_on
-
-
-class _PendingNorm(Tensor):
-    """The norm of this agent's gradient, which the step replaces by that of the combined one."""
-
-    @classmethod
-    def __torch_function__(cls, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
-        note_read_norm()
-        for each in tree_flatten((args, kwargs))[0]:
-            if isinstance(each, cls):
-                each.__class__ = Tensor  # type: ignore[assignment]
-        return func(*args, **(kwargs or {}))
 
 
 def _own_norm(
@@ -87,7 +73,8 @@ def _own_norm(
 ) -> Tensor:
     """Return the norm of this agent's own gradient."""
     gradients = [p.grad for p in parameters if p.grad is not None]
-    return nn.utils.get_total_norm(gradients, norm_type, error_if_nonfinite, foreach)
+    with reading_unseen(gradients):
+        return nn.utils.get_total_norm(gradients, norm_type, error_if_nonfinite, foreach)
 
 
 PASSING_ON = {
