@@ -1,5 +1,6 @@
 """Trains a script on two agents in threads, with the shares that the coordinator would allow."""
 
+import json
 from types import SimpleNamespace
 
 import torch
@@ -11,6 +12,7 @@ from coterie.scripts.adapters.patching import AdaptedScript, current_script
 from coterie.scripts.user_loop.losses.loss_check import NUM_TRIAL_STEPS
 from coterie.sync.parser import parse
 from coterie.transport.control import messages
+from coterie.transport.control.step_losses import StepLosses
 from tests.support import script_threads
 from tests.support.coordinator_harness import SCRIPT_JOB, make_job
 from tests.support.script_threads import STOP, group, offer, run_agents, steps
@@ -45,6 +47,7 @@ class RunningPeak(torch.nn.Module):
 def run_shared(train, **settings):
     """Run one epoch of `train(me)`. Return the agents, and the block of the last step."""
     run, blocks = Run(make_job(**SCRIPT_JOB), 2, None), {}
+    losses = StepLosses()
     run.planning = SimpleNamespace(
         strategy=parse("all-reduce"), requested_strategy=None, replan_cause="never planned"
     )
@@ -62,9 +65,16 @@ def run_shared(train, **settings):
                 run.membership.members[self.name] = SimpleNamespace(ready=message, device=DEVICE)
             elif isinstance(message, messages.BatchDivision):
                 note_division(run, message)
+            elif isinstance(message, messages.StepLoss):
+                for part in message.parts:
+                    losses.add(part)
 
         def execute(self, effect):
-            if isinstance(effect, effects.ShareValue) and "epoch metrics" in effect.key:
+            key = effect.key if isinstance(effect, effects.ShareValue) else ""
+            if key.startswith(messages.StepLoss.TOTALS_KEY):
+                ranges = json.loads(effect.value)
+                return json.dumps([losses.totals(range(*each)) for each in ranges])
+            if "epoch metrics" in key or "figures" in key:
                 texts = self.gather(torch.tensor([*effect.value.encode()]))
                 return f"[{','.join(bytes(text.tolist()).decode() for text in texts)}]"
             if isinstance(effect, effects.ShareValue):
