@@ -112,9 +112,15 @@ def test_the_samples_of_a_lost_agent_never_form_extra_steps(harness, has_local):
     assert h.run.is_model_lost == has_local
 
 
-@pytest.mark.parametrize("cuts", ["untested", "never"])
-def test_batches_that_must_stay_whole_rule_out_local_steps(harness, cuts):
-    assert not has_local_steps(start(harness, division=BatchDivision(cuts=cuts, num_parts=1)))
+def test_batches_that_must_stay_whole_rule_out_local_steps(harness):
+    h = start(harness, division=BatchDivision(cuts="untested", num_parts=1, needs_main=True))
+    run_blocks(h, 4)
+    assert has_local_steps(h)
+    for block in h.events_of("block"):
+        assert (block["every"], sum(map(bool, block["shares"].values()))) == (1, 1)
+    h.send("a", BatchDivision(cuts="never", num_parts=1))
+    run_blocks(h, 2)
+    assert not has_local_steps(h)
 
 
 @pytest.mark.parametrize(("num_bytes", "is_advised"), [(0, False), (10_000, True)])

@@ -159,7 +159,9 @@ def _wrong_results(desk, loop, cell, plain, is_exact):
     may_end_elsewhere = loop.stops_early and not is_exact
     if may_end_elsewhere:
         lines, plain_lines = (figures.first_epochs(each, 4) for each in (lines, plain_lines))
-    yield from figures.differences(lines, plain_lines, is_exact, may_repeat=cell in FAULTS)
+    # A loop that ends between two synchronisations of a named strategy restarts once.
+    may_repeat = cell in FAULTS or (cell == "paced" and not loop.has_epochs)
+    yield from figures.differences(lines, plain_lines, is_exact, may_repeat)
     yield from saved_files.differences(desk.folder, plain.project, is_exact)
     if cell in FAULTS:
         return
@@ -212,6 +214,8 @@ def check(loop, name, plain, folder, record):
     desk = LoopDesk.create(folder, loop, **_probe_settings(cell, plain))
     try:
         if cell == "resume":
+            if not loop.has_epochs:  # Otherwise, all its steps are issued before Ctrl-C.
+                (desk.marks / "slow").touch()
             done = _interrupt_and_resume(desk, options)
         elif cell == "killed":
             # Every other loop loses the agent that prints and saves.

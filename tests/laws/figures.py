@@ -19,7 +19,7 @@ ERRATIC = re.compile(r"(norm|learning rate)\W*$")
 # A schedule does not depend on the weights.
 SCHEDULED = re.compile(r"(next rate|learning_rate)\W*$")
 ROUNDING = 1e-3
-NEAR_FRACTION, NEAR_DISTANCE = 0.25, 0.03
+NEAR_FRACTION, NEAR_EXCESS, NEAR_DISTANCE = 0.25, 0.6, 0.03
 
 
 def lines_of(text):
@@ -34,7 +34,9 @@ def wording(line):
 
 
 def is_near(found, expected):
-    return abs(found - expected) <= NEAR_FRACTION * abs(expected) + NEAR_DISTANCE
+    """A figure that lacks samples is too small, whereas local steps may leave a larger loss."""
+    fraction = NEAR_FRACTION if abs(found) < abs(expected) else NEAR_EXCESS
+    return abs(found - expected) <= fraction * abs(expected) + NEAR_DISTANCE
 
 
 def _agrees(found, expected, label, is_exact):

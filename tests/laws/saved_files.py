@@ -15,7 +15,8 @@ from tests.laws.table import SCRIPT
 NOT_RESULTS = {SCRIPT, "synthetic.py", "__pycache__", ".coterie"}
 # These describe the process that has saved them, so they only have to exist.
 OPAQUE_FILES = {"rng_state.pth", "training_args.bin"}
-OPAQUE_KEYS = re.compile(r"\w+_(runtime|per_second)|loops")
+# `total_flos` counts padding, of which the parts of a batch have less than the whole.
+OPAQUE_KEYS = re.compile(r"\w+_(runtime|per_second)|loops|total_flos")
 # Without exact training, another epoch may be the best one, and a plateau may come at another time.
 ERRATIC_KEYS = re.compile(r"best|grad_norm|\blr\b")
 # Adam magnifies the rounding of gradients that are almost zero.

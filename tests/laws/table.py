@@ -26,6 +26,7 @@ class Loop:
         is_random: Whether it draws from the global generator while it trains. Agents draw other
             numbers than plain Python, so its figures can only be near.
         stops_early: Whether its losses decide the number of its epochs.
+        has_epochs: Whether it ends with an epoch, instead of counting steps.
     """
 
     name: str
@@ -34,6 +35,7 @@ class Loop:
     library: str = ""
     is_random: bool = False
     stops_early: bool = False
+    has_epochs: bool = True
 
     def write(self, folder, prelude, **constants):
         """Write the script into a project, with the probe's lines and other values of constants."""
@@ -60,8 +62,8 @@ LOOPS = [
     Loop("progress_bar", is_ordinary=True),
     Loop("padded_sequences", is_ordinary=True),
     Loop("word_language_model", edit="a DataLoader in place of slices of the text"),
-    Loop("nanogpt", edit="me.batches", is_random=True),
-    Loop("makemore"),
+    Loop("nanogpt", edit="me.batches", is_random=True, has_epochs=False),
+    Loop("makemore", has_epochs=False),
     Loop("vae", is_random=True),
     Loop("dcgan", is_random=True),
     Loop("diffusion", is_random=True),

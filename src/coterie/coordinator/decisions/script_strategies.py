@@ -40,7 +40,7 @@ def suits_loop(run: Run, strategy: Strategy) -> bool:
         return has_equal_steps(strategy)
     division = run.batch_division
     has_whole_batches = strategy.is_timed and strategy.own_batch == run.job.batch
-    if division and division.cuts in ("untested", "never") and not has_whole_batches:
+    if division and division.cuts == "never" and not has_whole_batches:
         return False
     return agrees_after_rounds(strategy) and not local_steps_obstacle(run)
 

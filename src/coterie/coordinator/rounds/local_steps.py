@@ -6,6 +6,7 @@ import math
 
 from coterie.coordinator.decisions.script_steps import is_between_steps, script_barriers
 from coterie.coordinator.decisions.script_strategies import agrees_after_rounds, has_own_loop
+from coterie.coordinator.rounds.script_shares import is_testing_locally
 from coterie.coordinator.state.run_state import Run
 from coterie.errors import TrainingError
 from coterie.runs.log import events
@@ -50,7 +51,7 @@ def needs_single_steps(run: Run) -> bool:
         return False
     # The second block is issued before the script has passed its first step.
     is_new = run.progress.num_local_rounds < 2 * NUM_SINGLE_ROUNDS
-    return is_new or bool(run.stop_reason or run.progress.local_obstacle)
+    return is_new or is_testing_locally(run) or bool(run.stop_reason or run.progress.local_obstacle)
 
 
 def steps_until_barrier(run: Run) -> float:

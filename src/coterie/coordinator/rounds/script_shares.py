@@ -27,7 +27,9 @@ def script_shares(run: Run, planned: Mapping[str, int]) -> tuple[Mapping[str, in
     if not run.needs_stable_shares or progress.script_shares.keys() != planned.keys():
         progress.script_shares = absorb_single_samples(planned)
     shares = progress.script_shares
-    if division is None or strategy is None or not strategy.has_common_steps:
+    if division is None or strategy is None:
+        return shares, False
+    if not (strategy.has_common_steps or is_testing_locally(run)):
         return shares, False
     if strategy.exchange.required_members() > 1:  # a robust rule needs every agent's gradient
         return shares, False
@@ -44,6 +46,15 @@ def script_shares(run: Run, planned: Mapping[str, int]) -> tuple[Mapping[str, in
     if division.cuts in ("untested", "never") or (is_balanced and keeps_agents):
         return whole, division.cuts != "exact" or sum(map(bool, whole.values())) == 1
     return shares, False
+
+
+def is_testing_locally(run: Run) -> bool:
+    """Return whether `auto` has planned local steps for a script whose first steps stay whole."""
+    division = run.batch_division
+    strategy = run.planning.strategy
+    if division is None or strategy is None or run.planning.requested_strategy:
+        return False
+    return division.cuts in ("untested", "never") and strategy.is_in_lockstep
 
 
 def _correct_plan(run: Run, whole: Mapping[str, int]) -> None:
@@ -98,7 +109,10 @@ def note_division(run: Run, division: BatchDivision) -> None:
         run.progress.batch_division = division
     if run.num_whole_parts != num_before and not run.needs_stable_shares:
         run.planning.replan_cause = "the loss needs whole micro-batches"
-    elif was_untested and not (run.job.exact or run.planning.requested_strategy):
-        is_timed = run.planning.strategy is not None and run.planning.strategy.is_timed
-        if not (is_timed or run.needs_stable_shares) and len(run.membership.members) > 1:
+    elif (
+        was_untested
+        and division.divides_calls
+        and not (run.job.exact or run.planning.requested_strategy)
+    ):
+        if len(run.membership.members) > 1:  # The cost of gathering outputs is now known.
             run.planning.replan_cause = "the script's first steps were checked"

@@ -294,6 +294,7 @@ class AccelerateLoop(AcceleratedTraining):
             self._is_trained = False
             loader.end_of_dataloader = is_last_group and not self._num_due
             is_partial = len(part.own) < len(part.batch) and not part.is_mirrored
+            is_partial &= self.steps.check.calls is None  # Its filler is a whole batch.
             self.has_partial_batches |= is_partial and self.steps.is_open
             data = part.data
             self._saved_buffers = []

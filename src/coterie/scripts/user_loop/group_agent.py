@@ -109,6 +109,7 @@ ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
     "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
 )
+MAX_EPOCH_BATCHES = 10**8  # No script finishes such an epoch.
 CLOSURE_ERROR = (
     "{name} evaluates its loss several times in a step, which agents cannot share. Run the script "
     "with --agents 1, and without --exact."
@@ -772,6 +773,8 @@ class GroupAgent(ScriptAgent):
             self.things.model.register_forward_pre_hook(note_compiled_call)
         if self.loop.turns is not None:
             self.local_obstacle = "the script has several optimizers"
+        elif self.loop.order is not None and self.loop.order.num_batches > MAX_EPOCH_BATCHES:
+            self.local_obstacle = "the script can only evaluate and end within its endless epoch"
         cast(ScriptLearner, worker.learner).local_obstacle = self.local_obstacle
 
     def _carry_state(self, worker: Worker) -> None:

@@ -152,8 +152,8 @@ def limits_embeddings(model: nn.Module) -> bool:
 class SavedWeights:
     """Shows whether forward passes have changed parameters, as a codebook's update does."""
 
+    @ignoring_reads()
     def __init__(self, model: nn.Module) -> None:
-        self._model = model
         self._places = [
             (module, name, parameter, parameter.detach())
             for module in model.modules()
@@ -166,6 +166,7 @@ class SavedWeights:
         self._copies = [(each, each.clone()) for each in compress(values, fits)]
 
     @property
+    @ignoring_reads()
     def have_changed(self) -> bool:
         """Whether a parameter has other values, or has been replaced."""
         for module, name, parameter, values in self._places:
