@@ -226,6 +226,15 @@ def test_under_local_steps_every_loop_sees_each_batch_whole():
     assert (a[1], b[1]) == (5, 3)
 
 
+def test_a_mirrored_local_step_is_no_use_of_the_weights():
+    def single_steps(version, first, stop, shares):
+        local = {"keeps_whole": True, "strategy": "local-sgd(4)"}
+        return [each.model_copy(update=local) for each in steps(version, first, stop, shares)]
+
+    for agent in together(train, {"a": 8, "b": 0}, single_steps):
+        assert not any(isinstance(each, messages.WeightsUsed) for each in agent.sent)
+
+
 def test_all_agents_skip_a_step_in_which_one_of_them_overflows():
     def run(me):
         model, optimizer = initialised(Net())

@@ -109,10 +109,10 @@ def note_division(run: Run, division: BatchDivision) -> None:
         run.progress.batch_division = division
     if run.num_whole_parts != num_before and not run.needs_stable_shares:
         run.planning.replan_cause = "the loss needs whole micro-batches"
-    elif (
-        was_untested
-        and division.divides_calls
-        and not (run.job.exact or run.planning.requested_strategy)
-    ):
-        if len(run.membership.members) > 1:  # The cost of gathering outputs is now known.
-            run.planning.replan_cause = "the script's first steps were checked"
+    elif was_untested and division.divides_calls and _has_choices(run):
+        run.planning.replan_cause = "the script's first steps were checked"  # Gathering has a cost.
+
+
+def _has_choices(run: Run) -> bool:
+    is_free = not (run.job.exact or run.planning.requested_strategy)
+    return is_free and len(run.membership.members) > 1

@@ -22,6 +22,7 @@ from coterie.scripts.user_loop.steps.micro_batches import (
     MicroBatchWeights,
     StepBatches,
 )
+from coterie.scripts.user_loop.weight_watch import ignoring_reads
 
 
 class OpenStep:
@@ -123,6 +124,7 @@ class OpenStep:
         if not self.has_queued and self.num_given >= len(self.parts) - self.batches.num_padded:
             self.num_given = len(self.parts)
 
+    @ignoring_reads()
     def replace_backward(self, loss: Tensor) -> bool:
         """Add zero gradients for a mirrored batch. Return False if its backward pass has to run.
 
