@@ -106,7 +106,7 @@ def evaluate(net, loader, step):
 def with_accelerate():
     global is_main
     accelerator = Accelerator(gradient_accumulation_steps=2)
-    is_main = lambda: accelerator.is_main_process  # noqa: E731
+    is_main = lambda: accelerator.state.is_main_process  # noqa: E731
     loaders = DataLoader(ROWS[:NUM_TRAIN], 4, shuffle=True), DataLoader(ROWS[NUM_TRAIN:], 32)
     net, steps, schedule, train, test = accelerator.prepare(model, optimizer, scheduler, *loaders)
     step = 0

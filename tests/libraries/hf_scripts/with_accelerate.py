@@ -58,7 +58,7 @@ for _ in range(OPTIONS.get("epochs", 2)):
             optimizer.zero_grad()
         if accelerator.sync_gradients:
             step += 1
-            common.after_step(step, accelerator.is_main_process)
+            common.after_step(step, accelerator.state.is_main_process)
             if step == 1:
                 accelerator.save_state(OUT / "checkpoint-1")
     if OPTIONS.get("plateau"):  # with a metric that improves on the first agent only

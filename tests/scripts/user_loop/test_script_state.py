@@ -5,6 +5,7 @@ import math
 from collections import deque
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain, pairwise
 from queue import Queue
 
 import numpy as np
@@ -109,6 +110,21 @@ def with_teacher(me, num_epochs=4, updates_first=False):
             if not updates_first:
                 teacher.update_parameters(model)
     return model.state_dict(), teacher.state_dict()
+
+
+@pytest.mark.parametrize("has_teacher", [True, False])
+def test_a_prefetching_loop_restarts_if_a_repeated_step_may_see_a_later_average(has_teacher):
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        teacher = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.5)).requires_grad_(False)
+        for _ in range(4):
+            for batch, _ in pairwise(chain(loader, [None])):
+                take_step(model, optimizer, (batch[0], batch[1] + teacher(batch[0])))
+                if has_teacher:
+                    teacher.update_parameters(model)
+
+    survivor, _ = failure(train, at=5)
+    assert ("`teacher`" in str(survivor.restarts)) == has_teacher
 
 
 REWINDABLE = [unregistered, registered, decayed_by_hand, scheduled, with_teacher, enumerated]

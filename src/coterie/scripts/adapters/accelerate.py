@@ -25,6 +25,7 @@ from coterie.scripts.adapters.accelerate_training import (
 from coterie.scripts.adapters.patching import AdaptedScript, RealRanksNeeded
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.unsupported import script_place
+from coterie.scripts.ranks.restore.quiet import is_called_by_script
 from coterie.scripts.user_loop.steps.schedules import PLATEAU_WARNING
 
 Original = Callable[..., Any]
@@ -64,6 +65,7 @@ def patch(accelerate: ModuleType) -> None:
         ACCELERATE.patch(accelerate.Accelerator, name, replacement)
     for name in ("is_main_process", "is_local_main_process"):
         ACCELERATE.patch(accelerate, f"PartialState.{name}", _is_main)
+        ACCELERATE.patch(accelerate.Accelerator, name, _ask_for_role)
     ACCELERATE.patch(accelerate, "PartialState.split_between_processes", _split)
     ACCELERATE.patch(accelerate, "optimizer.AcceleratedOptimizer.step", _step)
     for name in ("eval", "state_dict"):
@@ -71,6 +73,12 @@ def patch(accelerate: ModuleType) -> None:
     ACCELERATE.patch(ReduceLROnPlateau, "step", _step_on_plateau)
     ACCELERATE.patch(accelerate, "data_loader.DataLoaderShard.__iter__", _iterate)
     ACCELERATE.patch(accelerate, "data_loader.DataLoaderDispatcher.__iter__", _iterate)
+
+
+def _ask_for_role(script: AdaptedScript, get: Original, self: Any) -> Any:
+    if is_called_by_script():
+        script.me.note_own_question()
+    return get(self)
 
 
 def _is_main(script: AdaptedScript, *_: object) -> bool:

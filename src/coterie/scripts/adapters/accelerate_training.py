@@ -135,6 +135,8 @@ class _EarlyFlag(int):
     use: AcceleratorUse
 
     def __bool__(self) -> bool:
+        if self.use.training is not None:
+            self.use.training.me.note_own_question()
         return self.use.steps is None or self.use.steps.is_first
 
     def __repr__(self) -> str:

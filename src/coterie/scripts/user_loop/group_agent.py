@@ -48,7 +48,7 @@ from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_logs import ScriptLogs
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
-from coterie.scripts.user_loop.output.skipped_writes import UNCHECKED_WARNING, SkippedWrites
+from coterie.scripts.user_loop.output.skipped_writes import SkippedWrites
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
 from coterie.scripts.user_loop.script_learner import ScriptLearner
 from coterie.scripts.user_loop.state.loop_state import LoopState
@@ -186,6 +186,7 @@ class GroupAgent(ScriptAgent):
         self._warnings: set[str] = set()
         self._is_returning = False  # whether the run had written files before this set-up
         self._skipped_writes = SkippedWrites(self.name)
+        self._asked_round = -1
         self._files = ScriptFiles(self._file_status)
         self._restore_files: Callable[[], list[str]] = list
         self._collectives: StepCollectives | None = None
@@ -315,9 +316,15 @@ class GroupAgent(ScriptAgent):
         if worker and worker.membership.members and self.status is ScriptStatus.CURRENT:
             first = worker.membership.members[0]
             self._skipped_writes.note_role(first, worker.committed_round, worker.learner.num_steps)
-            if self.follows_limit:  # Such a loop asks in most steps, and saves after evaluating.
-                self.has_main_code = not self.loop.model.training
+            if self.follows_limit:  # Accelerate asks in most steps, as when it prints or logs.
+                has_asked = self._asked_round == worker.committed_round
+                self.has_main_code = has_asked or not self.loop.model.training
         return self._may_print()
+
+    def note_own_question(self) -> None:
+        """Note that the script's own code asks for its role, and so may be about to save."""
+        if self._worker is not None:
+            self._asked_round = self._worker.committed_round
 
     def _may_print(self) -> bool:
         if self.status is not ScriptStatus.CURRENT:
@@ -854,8 +861,6 @@ class GroupAgent(ScriptAgent):
             missed = self._skipped_writes.missed_work(members, worker.committed_round)
             if missed and self.has_main_code:
                 self._context.send(missed)
-            elif missed and self.follows_limit:
-                self.warn(f"{missed.reason} {UNCHECKED_WARNING}", is_for_summary=True)
             self._files.reconnect_logs()
             return self._context.execute(effect)
 

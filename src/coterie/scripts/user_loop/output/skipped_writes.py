@@ -7,9 +7,6 @@ from collections.abc import Sequence
 from coterie.transport.control.messages import RestartNeeded
 
 MISSED_REASON = "The main process on {agent} was lost after step {step:,}, where it may have saved."
-UNCHECKED_WARNING = (
-    "If the loop saves there without `accelerator.save_state`, check that its files are complete."
-)
 
 
 class SkippedWrites:

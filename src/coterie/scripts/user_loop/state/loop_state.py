@@ -381,6 +381,8 @@ class LoopState(ScriptState):
         if self._loop.reads_ahead or self._step_start is None:
             self._first_indices = self.variables().indices()
             self._set_numbers_back()
+            # The loss may use them, and such a loop has no start of a step to set them back to.
+            self._restart_for(self.replayed.averages(self.variables()) if self.replayed else [])
         else:
             self.prepare_repetition()
             state["before_step"] = self._repetition

@@ -158,6 +158,14 @@ class ReplayedVariables:
         saved |= {"kept": kept, "first": [root for root in kept if root in self.start.nodes]}
         return saved | {"samples": (private.nodes, private.tensors)}
 
+    def averages(self, script: ScriptVariables) -> list[str]:
+        """Name the variables and registered objects that hold changing copies of the weights."""
+        present = self.capture(script, has_registered=True)
+        nodes = present.state.nodes
+        changed = [path for path, node in nodes.items() if node != self._restored_nodes.get(path)]
+        copies = self._weight_copies(present, changed)
+        return _names([path for path in copies if not path.endswith(child("", "grad"))])
+
     def _weight_copies(self, present: ScriptCapture, paths: Collection[str]) -> set[str]:
         """Return the paths of tensors like a weight that were there at first, or come in a set."""
         shapes = {each.shape for each in present.weights.values()}
