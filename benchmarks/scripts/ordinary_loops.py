@@ -10,6 +10,9 @@ cores can serve four hosts, --shrink divides both by 32. Transfers then take as 
 the optimizer, copying and encoding cost less. Real computation adds to the sleep, so use an idle
 machine, and distrust a row whose `cores` come close to the machine's.
 
+Every host runs a script's evaluations whole, which limits four hosts to 3.4 times the speed of
+one. With --free-evaluation, only training is paced.
+
 `per_s` covers the time from the first batch to the last one, with the evaluations and saves in
 between. `later_ratio` leaves out the first epoch. Plain Python has a constant speed, so its epochs
 are shorter. All commands are forked, and `start_s` therefore leaves out their imports. One turn
@@ -59,6 +62,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--hosts", type=int, default=4)
     add("--mbit", type=float, default=1000.0, help="the rate of each link")
     add("--batch-s", type=float, default=0.3, help="the time of a batch on one host")
+    add("--free-evaluation", action="store_true", help="let evaluations take no paced time")
     add("--parameters", type=int, default=11_200_000, help="of each model")
     add("--shrink", type=int, default=32, help="divide the parameters and the links' rate by this")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a key of Coterie's job")
@@ -86,7 +90,8 @@ def run(name: str, cell: Cell, unit_s: float, args: argparse.Namespace) -> Row:
     with runs.run_folder(cell, setup) as folder:
         prelude = "from benchmarks.scripts import ballast; "
         prelude += f"ballast.install({args.parameters // cell.shrink}); "
-        prelude += f"probe.install({str(folder)!r}, unit_s={unit_s})"
+        prelude += f"probe.install({str(folder)!r}, unit_s={unit_s}, "
+        prelude += f"paces_evaluation={not args.free_evaluation})"
         constants = {"EPOCHS": cell.epochs, "PATIENCE": cell.epochs, "NUM_TRAIN": cell.num_train}
         with runs.cluster(cell, setup, folder, ForkedCluster) as hosts:
             for host in cell.names:

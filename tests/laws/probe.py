@@ -66,7 +66,8 @@ class Probe:
         if not torch.is_tensor(output) or output.is_meta:
             return
         work = output.numel()
-        self._sleep(work)
+        if output.requires_grad or self.paces_evaluation:
+            self._sleep(work)
         if output.requires_grad:
             self._work += work
             self._first_layer_id = self._first_layer_id or id(module)
@@ -91,10 +92,11 @@ class Probe:
 _probe = None
 
 
-def install(folder, has_hooks=True, unit_s=0.0, fault_at=None):
+def install(folder, has_hooks=True, unit_s=0.0, fault_at=None, paces_evaluation=True):
     """Begin to count. `fault_at` is a counter and the value at which the process is held."""
     global _probe
     _probe = Probe(folder, unit_s, fault_at)
+    _probe.paces_evaluation = paces_evaluation
     if has_hooks:
         nn.modules.module.register_module_forward_hook(_probe.after_forward)
         register_optimizer_step_post_hook(lambda *_: count("steps"))
