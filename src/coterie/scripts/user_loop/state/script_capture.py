@@ -87,7 +87,8 @@ class ScriptCapture(Capture):
         if path in self._skipped:
             return "ignored", None
         if issubclass(cls, nn.Module):
-            self._skipped.update(child(path, name) for name in _framework_attributes(cls))
+            names = _framework_attributes(cls)  # type: ignore[arg-type]
+            self._skipped.update(child(path, name) for name in names)
         if issubclass(cls, Dataset):
             self._datasets += (path + SEPARATOR,)
         kind, content = super()._describe(path, value, limits)

@@ -20,7 +20,7 @@ class Partial(Tensor):
     """Reports its first use, and is a plain tensor from then on."""
 
     @classmethod
-    def __torch_function__(  # type: ignore[override]
+    def __torch_function__(
         cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         name = function.__name__
