@@ -137,7 +137,7 @@ def _kill_one(desk, options, kills_main):
     agents = sorted({event["member"] for event in desk.of_kind("agent")})
     main = [agents[0], *(event["member"] for event in desk.of_kind("said"))][-1]
     others = [name for name in agents if name != main]
-    os.kill(desk.agent(main if kills_main else others[0], RUN).pid, signal.SIGKILL)
+    os.kill(desk.agent(main if kills_main or not others else others[0], RUN).pid, signal.SIGKILL)
     (desk.marks / "hold").unlink()
     return desk.finish(command)
 

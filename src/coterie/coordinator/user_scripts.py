@@ -182,8 +182,13 @@ def restore_division(run: Run, past_events: Iterable[Mapping[str, Any]]) -> None
             run.progress.local_obstacle = event["value"]
         if event["key"] == LAST_STEP_KEY:
             run.progress.last_script_step = int(event["value"])
-        if run.job.is_queued_script and event["key"].startswith((SharedValue.SET_UP, "logger ")):
+        if event["key"].startswith(SharedValue.SET_UP) or is_log_version(event):
             run.progress.shared_values[event["key"]] = event["value"]
+
+
+def is_log_version(event: Mapping[str, Any]) -> bool:
+    """Return whether an event gives the number of a Lightning logger's folder."""
+    return bool(event["kind"] == "agreed" and event["key"].startswith("logger "))
 
 
 def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:
@@ -212,6 +217,8 @@ def _share_value(run: Run, name: str, message: SharedValue) -> None:
         first = min([*run.membership.members, name], key=run.rank_for_main_process)
         response = json.dumps([_deciding_agent(run) or first, *known])
         run.outbox.send(name, message.model_copy(update={"value": response}))
+    elif message.key == SharedValue.IS_RESTART:
+        run.outbox.send(name, message.model_copy(update={"value": json.dumps(run.is_auto_resumed)}))
     elif message.key in values:
         run.outbox.send(name, message.model_copy(update={"value": values[message.key]}))
     elif name == (_deciding_agent(run) or name):

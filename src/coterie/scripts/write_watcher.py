@@ -161,6 +161,7 @@ class WriteWatcher:
         self._counts = Counter[Path]()
         self._crowded = set[Path]()
         self._logs: dict[str, None] = {}  # the names of the newest files that were appended to
+        self.tables: set[str] = set()  # the names of logs that are rewritten when they gain columns
         self._open_logs = weakref.WeakKeyDictionary[Any, str]()
         self._poller: threading.Thread | None = None
 

@@ -148,8 +148,8 @@ class GroupMember:
     failure: CoterieError | None = None  # that has ended the run loop
     should_rejoin: bool = False  # whether it was told to join again with a fresh state
     script_state: CarriedState | None = None
-    get_log_ends: Callable[[], dict[str, Any]] = dict  # of a script, for a checkpoint
-    resumed_log_ends: dict[str, Any] = field(default_factory=dict)
+    get_file_state: Callable[[], dict[str, Any]] = dict  # of a script, for a checkpoint
+    resumed_file_state: dict[str, Any] = field(default_factory=dict)
     is_computing: bool = False  # whether a round's update is being computed
     waited_s: float = 0.0  # for other agents, within the current computation
     rollout_order: RolloutOrder | None = None  # set while the group shares its rollouts
@@ -534,7 +534,7 @@ class GroupMember:
             snapshot.private.update(main_script_state(files))
         script = snapshot.private.get("script", {})
         # What a script has written as it ran on to its end is not written again.
-        self.resumed_log_ends = {} if script.get("runs_on") else script.get("log_ends", {})
+        self.resumed_file_state = {} if script.get("runs_on") else script.get("written", {})
         weights = with_own_frozen(self.learner, snapshot.weights, files[MODEL_FILE])
         with self.learner.resuming(snapshot.private) as changed_keys:
             if state_file(self.name) in files:
@@ -560,7 +560,7 @@ class GroupMember:
             local_params_N = Concatenation(self.learner.trained.value_parts())
         script = {}
         if self.script_state:
-            script["script"] = self.script_state.state_dict() | {"log_ends": self.get_log_ends()}
+            script["script"] = self.script_state.state_dict() | {"written": self.get_file_state()}
         return Snapshot(
             round=self.committed_round,
             strategy=repr(self.strategy) if self.strategy else "",

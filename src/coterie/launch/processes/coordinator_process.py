@@ -33,6 +33,7 @@ from coterie.coordinator.files.offer import RunOffer
 from coterie.coordinator.files.script_files import FolderHub
 from coterie.coordinator.ranks.relaunch import EarlyOutput, relaunch_event
 from coterie.coordinator.state.base_run import BaseRun
+from coterie.coordinator.user_scripts import is_log_version
 from coterie.engines.agent_supervisor import AgentSupervisor
 from coterie.engines.processes.data_source import DataSourceProcess
 from coterie.engines.processes.local_processes import LocalAgents, ServerProcess, local_agent_names
@@ -146,8 +147,11 @@ class CoordinatorProcess:
         self._hub.files.is_replaceable = self.job.engine.kind == "ray"
         self._set_coordinator(after_model_loss, self._past_events)
         if self.job.script is not None:
-            log = StoredEvents(run_folder / EVENTS_FILE) if self.job.agents.in_pool else past_events
-            self.coordinator.restore_agreements(log)
+            log = StoredEvents(run_folder / EVENTS_FILE, UNREPLAYED_KINDS)
+            if self.job.agents.in_pool:
+                self.coordinator.restore_agreements(log)
+            else:  # The user may have changed the script before a resume, so it is checked anew.
+                self.coordinator.restore_agreements(past_events or filter(is_log_version, log))
         self._is_terminated = False
         self._will_restart = False  # if so, remote agents reconnect with the same keys
         self._parameter_server = ServerProcess(

@@ -31,7 +31,7 @@ from coterie.migrations.folders import FORMER_RECORD_FOLDERS
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, OWN_FILES
 
 RECORDS_FOLDER = "script-files"  # in the run folder
-FIRST_ENDS_FILE = "first-log-ends.json"  # in it, for a restart without a checkpoint
+FIRST_STATE_FILE = "first-state.json"  # in it, for a restart without a checkpoint
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
 CHANGES_FILE = "changes"  # beside the records; it grows by a byte with each change of a rank
 SAVING_FILE = "saving"  # beside the records; see `scripts/saving.py`
@@ -163,7 +163,7 @@ def remove_records(run_folder: Path) -> None:
         for name in ("written", "exchanged", "filled", "taken", "incoming", *FORMER_RECORD_FOLDERS):
             shutil.rmtree(folder / name, ignore_errors=True)
         with suppress(OSError):
-            for name in ("id", CHANGES_FILE, SAVING_FILE, FIRST_ENDS_FILE):
+            for name in ("id", CHANGES_FILE, SAVING_FILE, FIRST_STATE_FILE):
                 (folder / name).unlink(missing_ok=True)
             folder.rmdir()
 

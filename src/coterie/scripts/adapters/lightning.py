@@ -25,6 +25,7 @@ from coterie.scripts.adapters.patching import AdaptedScript, Library
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.unsupported import is_called_by_script, script_place
 from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.scripts.write_watcher import current_watcher
 
 Original = Callable[..., Any]
 DEVICES_WARNING = (
@@ -170,4 +171,11 @@ def _save_csv(script: AdaptedScript, save: Original, writer: Any) -> None:
 
 
 def _open_csv(script: AdaptedScript, clear: Original, writer: Any) -> None:
-    (keep_csv_rows if script.state(LightningFit).has_begun else clear)(writer)
+    """Continue a file that the run has begun in another process, instead of deleting it."""
+    is_continued = script.state(LightningFit).has_begun
+    watcher = current_watcher()
+    if watcher and (name := watcher.name_of(os.path.realpath(writer.metrics_file_path))):
+        watcher.tables.add(name)
+        record = watcher.files.own(name)
+        is_continued |= record is not None and not watcher.has_written(record)
+    (keep_csv_rows if is_continued else clear)(writer)

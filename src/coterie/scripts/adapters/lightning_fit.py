@@ -18,6 +18,7 @@ from coterie.scripts.adapters.lightning_internals import (
     keeping_buffers,
     keeping_metrics,
     metrics_of,
+    requested_log_folder,
     share_log_version,
     transfer_batch,
 )
@@ -83,8 +84,10 @@ class LightningFit:
         if not self.has_begun:
             me.has_main_code = False  # The next main process repeats Lightning's own writes.
             for at, logger in enumerate(trainer.loggers):
-                agree = partial(me.agree_on, f"logger {self._num_trainers}.{at}")
-                share_log_version(package, logger, agree)
+                key = f"logger {self._num_trainers}.{at}"
+                if me.state.files is None:  # A direct run may resume with other paths.
+                    key += " " + me.agree_on(f"folder of {key}", requested_log_folder(logger))
+                share_log_version(package, logger, partial(me.agree_on, key))
             token = "job" if me.begins_job else uuid.uuid4().hex  # a returning agent must not match
             self._is_starter |= me.is_first and me.agree_on(_STARTER_KEY, token) == token
         self._num_trainers += 1

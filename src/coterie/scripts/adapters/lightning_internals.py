@@ -34,6 +34,11 @@ def share_log_version(package: Any, logger: Any, agree: Callable[[Any], Any]) ->
     logger._version = agree(logger.version)
 
 
+def requested_log_folder(logger: Any) -> str:
+    """Describe where the script has asked a logger to write, before it has chosen a version."""
+    return f"{getattr(logger, 'root_dir', '')} {getattr(logger, '_version', None)}"
+
+
 def keep_csv_rows(writer: Any) -> None:
     """Make a CSV writer append to the file of the agent that logged before."""
     if os.path.isfile(writer.metrics_file_path):

@@ -78,7 +78,7 @@ class FitProgress:
         for each, values in zip(self._stateful(), state["stateful"], strict=True):
             if hasattr(each, "best_k_models") and not os.path.isdir(values["dirpath"] or ""):
                 values = _in_own_folder(values, state["folder"])
-            # A resumed run logs to a new folder, where ModelCheckpoint would forget its best files.
+            # In a new log folder, ModelCheckpoint would forget its best files.
             if hasattr(each, "best_k_models") and os.path.isdir(values["dirpath"] or ""):
                 each.dirpath = values["dirpath"]
             if values:

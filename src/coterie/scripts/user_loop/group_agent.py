@@ -45,8 +45,8 @@ from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, Reduction,
 from coterie.scripts.user_loop.move_obstacles import LoopStatus, hand_over
 from coterie.scripts.user_loop.output.program_changes import protect_from_programs
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
+from coterie.scripts.user_loop.output.restarted_files import RestartedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
-from coterie.scripts.user_loop.output.script_logs import ScriptLogs
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.scripts.user_loop.output.skipped_writes import SkippedWrites
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
@@ -188,6 +188,7 @@ class GroupAgent(ScriptAgent):
         self._skipped_writes = SkippedWrites(self.name)
         self._asked_round = -1
         self._files = ScriptFiles(self._file_status)
+        self._restarted_files: RestartedFiles | None = None
         self._restore_files: Callable[[], list[str]] = list
         self._collectives: StepCollectives | None = None
         self._num_loops = 0  # over `epochs`
@@ -277,6 +278,8 @@ class GroupAgent(ScriptAgent):
                 self.begins_job = self._may_print() and not self.is_resumed
                 files.first_folders = {} if self.begins_job else folders
                 files.place = lambda: self._state.variables().place()
+            elif watcher:
+                self._restarted_files = RestartedFiles(watcher, self._leads_group)
             try:
                 yield
             finally:
@@ -295,6 +298,8 @@ class GroupAgent(ScriptAgent):
 
     def end_set_up(self) -> None:
         """Stop protecting the run's earlier files from the script's set-up."""
+        if self._restarted_files is not None:
+            self._restarted_files.end_set_up()
         restore, self._restore_files = self._restore_files, list
         for text in restore():
             self.warn(text)
@@ -757,19 +762,23 @@ class GroupAgent(ScriptAgent):
         ready = learner.ready().model_copy(update={"script_steps": self.script_steps})
         context.send(ready.model_copy(update=stated))
         request = loop.handoff.start_worker(lambda: self._run_worker(worker))
-        self._follow_logs(worker)
+        self._rewind_files(worker)
         return request
 
-    def _follow_logs(self, worker: Worker) -> None:
-        """Set the logs back to where training continues, and have checkpoints note their ends."""
-        if (watcher := current_watcher()) is None or self._context.job.is_queued_script:
+    def _rewind_files(self, worker: Worker) -> None:
+        """Set the files back to where training continues, and have checkpoints note their state."""
+        if (files := self._restarted_files) is None:
             return
-        logs = ScriptLogs(watcher, self._leads_group)
+
+        def is_restart() -> bool:
+            request = effects.ShareValue(SharedValue.IS_RESTART, "false")
+            return bool(json.loads(self._context.execute(request)))
+
         if not worker.committed_round:
-            logs.rewind(None)
+            files.rewind(None, is_restart)
         elif self.is_resumed and not self._state.has_missed_steps:
-            logs.rewind(worker.resumed_log_ends)
-        worker.get_log_ends = logs.ends
+            files.rewind(worker.resumed_file_state, is_restart)
+        worker.get_file_state = files.state_dict
 
     def _guard_weights(self, worker: Worker) -> None:
         """Allow local steps only as long as the script trains with them and does nothing else."""

@@ -750,6 +750,7 @@ class SharedValue(WireMessage):
     """
 
     SET_UP: ClassVar[str] = "script set-up"  # asks for the first agent, its folders, and links
+    IS_RESTART: ClassVar[str] = "is restart"  # asks whether the run has restarted by itself
     kind: Literal["shared-value"] = "shared-value"
     key: str  # the same on all agents
     value: str  # as JSON

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -13,6 +14,7 @@ from coterie.scripts.ranks.kept_files import KeptFiles
 from coterie.scripts.write_watcher import current_watcher
 
 TAIL_BYTES = 4096  # by which a log is recognised
+LINES = "lines"  # replaces the digest of a table, whose size is its number of lines
 
 
 def log_ends() -> dict[str, list[Any]]:
@@ -23,6 +25,8 @@ def log_ends() -> dict[str, list[Any]]:
             with suppress(OSError):
                 num_bytes = (path := watcher.files.project / name).stat().st_size
                 ends[name] = [num_bytes, _tail_digest(path, num_bytes)]
+        for name in list(watcher.tables):
+            ends[name] = [_num_lines(watcher.files.project / name), LINES]
     return ends
 
 
@@ -32,14 +36,27 @@ def rewind_logs(ends: Mapping[str, Sequence[Any]], kept_folder: Path) -> None:
         return
     kept = KeptFiles(kept_folder, watcher.files.project)
     kept.begin_training()
-    for name, (num_bytes, digest) in ends.items():
+    for name, (size, digest) in ends.items():
         with suppress(OSError):
             if watcher.files.own(name):
                 watcher.add_log(name)
-                is_longer = (path := watcher.files.project / name).stat().st_size > num_bytes
-                if is_longer and _tail_digest(path, num_bytes) == digest:
+                path = watcher.files.project / name
+                num_bytes = _bytes_of_lines(path, size) if digest == LINES else size
+                is_longer = path.stat().st_size > num_bytes
+                if is_longer and digest in (LINES, _tail_digest(path, num_bytes)):
                     kept.keep(path, will_change=True)
                     os.truncate(path, num_bytes)
+
+
+def _num_lines(path: Path) -> int:
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        return sum(1 for _ in file)
+    return 0
+
+
+def _bytes_of_lines(path: Path, num_lines: int) -> int:
+    with path.open("rb") as file:
+        return sum(map(len, itertools.islice(file, num_lines)))
 
 
 def _tail_digest(path: Path, num_bytes: int) -> str:

@@ -7,18 +7,23 @@ import errno
 import mmap
 import os
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from os import symlink  # While a script catches up, `os.symlink` would mark the folder as new.
 from typing import Any
 
 from coterie.machine.files.open_files import flush_open_files
-from coterie.runs.folder.written_files import new_record, timestamp_ns
+from coterie.runs.folder.written_files import new_record
 from coterie.scripts.file_layer import Calls, Policy, intercept
-from coterie.scripts.ranks.kept_files import KEPT_FOLDER, KeptFiles
-from coterie.scripts.ranks.restore.logs import log_ends, rewind_logs
+from coterie.scripts.ranks.restore.logs import rewind_logs
 from coterie.scripts.ranks.restore.quiet import QuietScript
+from coterie.scripts.user_loop.output.restarted_files import (
+    file_state,
+    new_kept_folder,
+    newer_files,
+    own_names,
+    set_aside,
+)
 from coterie.scripts.write_watcher import WriteWatcher, is_unwatched, unwatched
 
 
@@ -38,7 +43,7 @@ class ReplayedFiles:
         self.end_set_up = intercept(Policy.OBSERVE, {Calls.MAKE_FOLDER: self._mkdir}).close
         atexit.register(self._remove_links)
         self.saved: dict[str, Any] = {}
-        self._earlier = self._names()
+        self._earlier = own_names(self._files)
         self._quiet = None
         if is_resumed:
             self._quiet = QuietScript(lambda path: bool(watcher.name_of(path)))
@@ -78,17 +83,13 @@ class ReplayedFiles:
             sys.audit("coterie.remove_link", path)  # A queued job also searches compressed files.
             path.unlink()
 
-    def _names(self) -> list[str]:
-        with unwatched():
-            return list(filter(self._files.own, self._files.records.all()))
-
     def state_dict(self) -> dict[str, Any]:
         """Return which files the script has written, and where its logs end."""
         if self._quiet is not None:
             return self.saved
         if not self.is_main():
             return {}
-        return {"names": self._names(), "log_ends": log_ends(), "time_ns": timestamp_ns()}
+        return file_state(self._files)
 
     def end_replay(self) -> list[str]:
         """Let the script write again, set aside its newer files, and name those of the replay."""
@@ -96,16 +97,14 @@ class ReplayedFiles:
             return []
         self._quiet = None
         files = self._files
-        folder = files.folder / KEPT_FOLDER / time.strftime("%Y-%m-%d-%H%M%S")
+        folder = new_kept_folder(files)
         saved = self.saved if self.is_main() else {}
         rewind_logs(saved.get("log_ends", {}), folder)
         quiet.close()
-        for name in {*self._earlier} - {*saved.get("names", self._earlier)}:
-            # An older file may only have been missing on the machine that saved the checkpoint.
-            if (record := files.own(name)) and record.written_ns > saved["time_ns"]:
-                KeptFiles(folder, files.project).keep(files.project / name)
-                (files.project / name).unlink()
-        return sorted({*self._names()} - {*self._earlier, *saved["names"]}) if saved else []
+        set_aside(files, newer_files(files, self._earlier, saved), folder)
+        return (
+            sorted({*own_names(self._files)} - {*self._earlier, *saved["names"]}) if saved else []
+        )
 
 
 def _mentions(path: str, word: str) -> bool:

@@ -1,0 +1,133 @@
+"""Sets the files of a restarted script back to the point from which its training continues."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import time
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, suppress
+from os import unlink  # While a script catches up, `os.unlink` would spare the run's files.
+from pathlib import Path
+from typing import Any
+
+from coterie.machine.files.atomic_file import atomic_write
+from coterie.runs.folder.written_files import FIRST_STATE_FILE, WrittenFiles, timestamp_ns
+from coterie.scripts.file_layer import Calls, Policy, absolute_path, intercept
+from coterie.scripts.ranks.kept_files import KEPT_FOLDER, KeptFiles
+from coterie.scripts.ranks.restore.logs import log_ends, rewind_logs
+from coterie.scripts.write_watcher import WriteWatcher, is_unwatched, unwatched
+
+EMPTY_END = [0, hashlib.sha256().hexdigest()[:16]]
+FileState = dict[str, Any]  # see `file_state`
+
+
+class RestartedFiles:
+    """The files of a run outside a pool. `ReplayedFiles` covers those of a queued script."""
+
+    def __init__(self, watcher: WriteWatcher, is_main: Callable[[], bool]) -> None:
+        self._watcher = watcher
+        self._files = watcher.files
+        self._is_main = is_main
+        self._earlier = {*own_names(watcher.files)}
+        self._reads: set[str] = set()  # the earlier files that the set-up has read
+        self._watching = ExitStack()
+        if self._earlier:
+            handlers: Any = {"open": self._on_open, Calls.NATIVE_READ: self._load}
+            self._watching = intercept(Policy.OBSERVE, handlers)
+
+    def end_set_up(self) -> None:
+        """Stop noting which earlier files the script reads."""
+        self._watching.close()
+
+    def _on_open(self, file: Any, _: str | None, flags: int) -> None:
+        if not (is_unwatched() or flags & (os.O_WRONLY | os.O_CREAT)):
+            self._note_read(file)
+
+    def _load(self, load: Any, file: object) -> Any:
+        self._note_read(file)
+        return load(file)
+
+    def _note_read(self, file: object) -> None:
+        with unwatched(), suppress(OSError, ValueError):
+            if path := absolute_path(file):
+                self._reads |= {self._watcher.name_of(os.path.realpath(path))} & self._earlier
+
+    def state_dict(self) -> FileState:
+        """Return the state of the main process's files, which belongs in a checkpoint."""
+        return file_state(self._files) if self._is_main() else {}
+
+    def rewind(self, saved: FileState | None, is_restart: Callable[[], bool]) -> None:
+        """Return to the files of a checkpoint, or with None to those before the first step.
+
+        Newer files are set aside only if the run has restarted by itself, because a user who
+        resumes it may want what the script has saved when it was stopped.
+        """
+        if not self._is_main():
+            return
+        state = self._first_state() if saved is None else saved
+        newer = newer_files(self._files, self._earlier - self._watcher.tables, state)
+        has_own_checkpoint = not self._reads.isdisjoint(newer)
+        if has_own_checkpoint and saved is None:  # The script does not repeat its earlier steps.
+            return
+        folder = new_kept_folder(self._files)
+        touched = self._watcher.touched
+        newer = [name for name in newer if str(self._files.project / name) not in touched]
+        if newer and not has_own_checkpoint and is_restart():
+            set_aside(self._files, newer, folder)
+        self._watcher.flush_logs()
+        rewind_logs(state.get("log_ends", {}), folder)
+        self._watcher.seek_log_ends()
+
+    def _first_state(self) -> FileState:
+        """Return the state before the run's first step. Its first attempt stores it instead."""
+        files = self._files
+        path = files.folder / FIRST_STATE_FILE
+        with unwatched(), suppress(OSError, ValueError):
+            if path.exists():
+                state: FileState = json.loads(path.read_text("utf-8"))
+                appended = (name for name, each in files.records.all().items() if each.is_appended)
+                return state | {"log_ends": dict.fromkeys(appended, EMPTY_END) | state["log_ends"]}
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with atomic_write(path) as partial:
+                partial.write_text(json.dumps(file_state(files)), "utf-8")
+        return {}
+
+
+def own_names(files: WrittenFiles) -> list[str]:
+    """Return the names of the files whose present content the run has written."""
+    with unwatched():
+        return list(filter(files.own, files.records.all()))
+
+
+def file_state(files: WrittenFiles) -> FileState:
+    """Return which files the script has written, and where its logs end."""
+    return {"names": own_names(files), "log_ends": log_ends(), "time_ns": timestamp_ns()}
+
+
+def newer_files(files: WrittenFiles, names: Iterable[str], state: FileState) -> list[str]:
+    """Return those of the names that did not exist yet in a state."""
+    newer = []
+    for name in sorted({*names} - {*state["names"]}) if state else ():
+        record = files.own(name)
+        # An older file may only have been missing on the machine that saved the state.
+        if record and record.written_ns > state["time_ns"] and not record.overwritten:
+            newer.append(name)
+    return newer
+
+
+def new_kept_folder(files: WrittenFiles) -> Path:
+    """Return the folder for the files that are set aside now."""
+    return files.folder / KEPT_FOLDER / time.strftime("%Y-%m-%d-%H%M%S")
+
+
+def set_aside(files: WrittenFiles, names: Iterable[str], folder: Path) -> None:
+    """Move files of the run into a folder."""
+    kept = KeptFiles(folder, files.project)
+    kept.begin_training()
+    for name in names:
+        with suppress(OSError):  # A file that cannot be kept stays in its place.
+            with unwatched():
+                kept.keep(files.project / name)
+            unlink(files.project / name)
