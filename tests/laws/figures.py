@@ -87,5 +87,5 @@ def differences(lines, plain_lines, is_exact, may_repeat=False):
 
 
 def first_epochs(lines, num):
-    """Return the first lines of a loop that may have stopped in another epoch."""
-    return [line for line in lines if line.startswith("epoch")][:num]
+    """Return the lines of the first epochs of a loop that may have stopped in another one."""
+    return [line for line in lines if line.startswith(tuple(f"epoch {n}:" for n in range(num)))]
