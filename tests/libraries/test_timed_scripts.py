@@ -104,13 +104,30 @@ def test_each_sample_is_trained_once_in_each_epoch_near_its_own_step(runs: Runs,
 def test_the_others_train_the_samples_of_a_killed_main_process(runs: Runs, options):
     train(runs, {**options, "kills": [34]}, WHOLE)
     assert (runs.desk.folder / "killed 34").exists()
-    assert_common_evaluations(runs)
     trained = rows(runs.shared, "trained")
     evaluated = rows(runs.shared, "evaluated")
     survivors = {row["pid"] for row in evaluated if row["step"] == evaluated[-1]["step"]}
     assert len(survivors) == 2
     assert counts(trained) >= Counter(2 * [*range(NUM_TRAIN)])
-    assert max(counts([row for row in trained if row["pid"] in survivors]).values()) == 2
+    assert committed_positions(runs) == Counter(2 * [*range(NUM_TRAIN)])
+    if options["loop"] == "trainer" and "All scripts restart" in str(runs.events()):
+        # The script's callback may have saved, so the steps since a checkpoint were repeated.
+        latest = {(r["pid"], r["step"]): r["loss"] for r in evaluated if r["pid"] in survivors}
+        assert sorted(step for step, _ in {(s, x) for (_, s), x in latest.items()}) == [30, 60, 82]
+        assert logged(runs.shared, ("step", "epoch")) == logged(runs.plain, ("step", "epoch"))
+    else:
+        assert_common_evaluations(runs)
+        assert max(counts([row for row in trained if row["pid"] in survivors]).values()) == 2
+
+
+def committed_positions(runs: Runs) -> Counter[int]:
+    """Count the positions of the rounds that no restart has replaced."""
+    leases = {}
+    for event in (each for each in runs.events() if each["kind"] == "committed"):
+        leases = {number: each for number, each in leases.items() if number < event["first_round"]}
+        leases[event["first_round"]] = event["leases"]
+    spans = (span for each in leases.values() for own in each.values() for span in own)
+    return Counter(position for span in spans for position in range(*span))
 
 
 @pytest.mark.parametrize("loop", ["trainer", "accelerate"])

@@ -1,5 +1,6 @@
 """A Trainer or Accelerate script that records each sample that it trains, with its rate."""
 
+import functools
 import json
 import os
 import signal
@@ -41,11 +42,17 @@ class Model(torch.nn.Linear):
         if self is model:  # and not a copy that is timed
             write("trained", ids=ids.tolist(), step=scheduler.last_epoch, loss=loss)
             for step in common.KILLS:
-                if scheduler.last_epoch >= step and is_main():
+                if began_as_main() and scheduler.last_epoch >= step:
                     common.die_once(step)
             for step, target in SIGNALS:
                 if scheduler.last_epoch >= step and is_main():
                     signal_once(step, target)
+
+
+@functools.cache
+def began_as_main():
+    """Ask only once, because a question at the time of a failure restarts all scripts."""
+    return bool(is_main())
 
 
 def signal_once(step, target):
