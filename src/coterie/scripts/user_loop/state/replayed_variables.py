@@ -150,6 +150,7 @@ class ReplayedVariables:
                 public.tensors[name] = zeros
                 continue
             is_open = is_known or _is_buffer(path) or (is_state and path in averages)
+            is_open = is_open or node.startswith('["ignored"')  # Such a node has only a type.
             part = private if not is_open and _may_hold_samples(value, is_state, texts) else public
             part.nodes[path] = node
             if digest and not is_known:
