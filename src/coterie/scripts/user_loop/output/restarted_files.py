@@ -72,13 +72,18 @@ class RestartedFiles:
         if has_own_checkpoint and saved is None:  # The script does not repeat its earlier steps.
             return
         folder = new_kept_folder(self._files)
-        touched = self._watcher.touched
-        newer = [name for name in newer if str(self._files.project / name) not in touched]
+        newer = [name for name in newer if self._is_stale_result(self._files.project / name)]
         if newer and not has_own_checkpoint and is_restart():
             set_aside(self._files, newer, folder)
         self._watcher.flush_logs()
         rewind_logs(state.get("log_ends", {}), folder)
         self._watcher.seek_log_ends()
+
+    def _is_stale_result(self, path: Path) -> bool:
+        """An empty file holds no result, but may tell the script what it has already done."""
+        with unwatched(), suppress(OSError):
+            return str(path) not in self._watcher.touched and path.stat().st_size > 0
+        return False
 
     def _first_state(self) -> FileState:
         """Return the state before the run's first step. Its first attempt stores it instead."""
