@@ -286,7 +286,7 @@ def test_a_loop_that_prefetches_keeps_its_count(when):
 
 def test_scripts_restart_if_a_loop_index_cannot_go_back():
     survivor, _ = failure(counted_by_range, 9)
-    assert survivor.restarts == ["An interrupted step would count twice in `step`."]
+    assert {*survivor.restarts} == {"An interrupted step would count twice in `step`."}
 
 
 @pytest.mark.slow

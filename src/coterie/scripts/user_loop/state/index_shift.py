@@ -42,6 +42,19 @@ class IndexShift:
                 if frame and loop.start == frame.f_lasti and names[:1] == [name]:
                     cls._add_to(frame, loop, name, num)
 
+    @staticmethod
+    def is_possible(script: ScriptVariables, key: Key) -> bool:
+        """Return whether an index comes from `enumerate`."""
+        scope, name = key
+        _, frame = script.scopes.get(scope, (None, None))
+        if frame is None:
+            return False
+        starts = {loop.start for loop, names in for_loops(frame.f_code).items() if name in names}
+        instructions = [each for each in dis.get_instructions(frame.f_code) if each.positions]
+        places = [(each, each.positions and each.positions.lineno) for each in instructions]
+        lines = {line for each, line in places if each.offset in starts}
+        return any(each.argval == "enumerate" and line in lines for each, line in places)
+
     @classmethod
     def _add_to(cls, frame: FrameType, loop: range, name: str, num: int) -> None:
         # The count of a `range` also decides when the loop ends, so shifting it is not enough.

@@ -17,11 +17,12 @@ from coterie.errors import CoterieError, JobError
 from coterie.migrations.checkpoints import migrate_script_loop
 from coterie.scripts.ranks.restore.loops import holds_results
 from coterie.scripts.user_loop.loop import ScriptLoop
+from coterie.scripts.user_loop.state.index_shift import IndexShift
 from coterie.scripts.user_loop.state.muted_code import LoopWatch
 from coterie.scripts.user_loop.state.recent_values import RecentValues
 from coterie.scripts.user_loop.state.registered_state import RegisteredState, restore
 from coterie.scripts.user_loop.state.script_state import MISSING_ERROR, ScriptState, State
-from coterie.scripts.user_loop.state.script_variables import ScriptVariables, Variable
+from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariables, Variable
 from coterie.scripts.user_loop.steps.open_step import restore_buffers
 from coterie.training.serialization import copy_to_cpu
 from coterie.training.user_loop import LoopEnded, StepSkipped
@@ -63,6 +64,7 @@ class LoopState(ScriptState):
         self._has_schedulers = has_schedulers
         self._position = BEFORE_BATCH
         self._step: State = {}  # describes the script's latest optimizer step
+        self._step_indices: set[Key] = set()  # that advance within an epoch
         self._in_steps: list[RecentValues] = []  # the values in its last one or two steps
         self._sites: list[object] = []  # of its steps since an index has changed
         norms = (each for each in loop.model.modules() if isinstance(each, nn.SyncBatchNorm))
@@ -141,6 +143,9 @@ class LoopState(ScriptState):
         if (site := list(script.sites.values())) not in self._sites:
             self._sites.append(site)
         epoch = self._loop.num_epochs - 1
+        if epoch == self._step.get("epoch"):
+            earlier = dict(self._step["indices"])
+            self._step_indices |= {key for key, n in indices if earlier.get(key, n) != n}
         before = self._step["agreed"][1] if epoch == self._step.get("epoch") else 0
         self._step = {
             "epoch": epoch,
@@ -376,6 +381,11 @@ class LoopState(ScriptState):
         restore_buffers(self._shared_norms, self._saved_statistics)
         if self._position != IN_STEP or self._pending is not None:
             return
+        # No checkpoint may hold such a step, because its script would count it twice again.
+        script = self.variables()
+        running = self._step_indices & script.indices().keys()
+        fixed = sorted(key[1] for key in running if not IndexShift.is_possible(script, key))
+        self._restart_for([f"`{name}`" for name in fixed])
         state = copy_to_cpu(self._read()) | {"position": IN_REPEATED_STEP, "assigned": []}
         self.num_agreed[self._step["epoch"] + 1] = self._step["agreed"][0]
         if self._loop.reads_ahead or self._step_start is None:
