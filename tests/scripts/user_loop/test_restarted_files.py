@@ -27,7 +27,7 @@ def attempt(saved=None, set_up=lambda: None, is_restart=True):
         watcher.tables.add("table.csv")
         set_up()
         files.end_set_up()
-        files.rewind(saved, lambda: is_restart)
+        files.has_to_restart = files.rewind(saved, lambda: is_restart)
         yield files
 
 
@@ -77,9 +77,20 @@ def test_a_script_that_loads_its_own_checkpoint_keeps_its_files():
         write(best="1", last="2")
         with open("log", "a") as log:
             log.write("epoch 1")
-    with attempt(set_up=Path("last").read_text):
-        pass
+    with attempt(set_up=Path("last").read_text, is_restart=False) as files:
+        assert not files.has_to_restart
     assert contents() == {"best": "1", "last": "2", "log": "epoch 1"}
+
+
+def test_a_restarted_script_that_has_loaded_a_later_checkpoint_starts_once_more():
+    with attempt() as files:
+        saved = files.state_dict()
+        write(last="2")
+    with attempt(saved, set_up=Path("last").read_text) as files:
+        assert files.has_to_restart
+    assert (contents(), kept()) == ({}, {"last": "2"})
+    with attempt(saved) as files:
+        assert not files.has_to_restart
 
 
 @pytest.mark.parametrize("has_checkpoint", [True, False])

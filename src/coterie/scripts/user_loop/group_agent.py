@@ -91,6 +91,7 @@ from coterie.transport.control.messages import (
     Hello,
     MovePrepared,
     PrepareMove,
+    RestartNeeded,
     Scores,
     ScriptOutput,
     ScriptSteps,
@@ -109,6 +110,7 @@ ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
     "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
 )
+OWN_CHECKPOINT_REASON = "The script has loaded its own checkpoint of a later step."
 MAX_EPOCH_BATCHES = 10**8  # No script finishes such an epoch.
 CLOSURE_ERROR = (
     "{name} evaluates its loss several times in a step, which agents cannot share. Run the script "
@@ -774,10 +776,13 @@ class GroupAgent(ScriptAgent):
             request = effects.ShareValue(SharedValue.IS_RESTART, "false")
             return bool(json.loads(self._context.execute(request)))
 
+        is_ahead = False
         if not worker.committed_round:
-            files.rewind(None, is_restart)
+            is_ahead = files.rewind(None, is_restart)
         elif self.is_resumed and not self._state.has_missed_steps:
-            files.rewind(worker.resumed_file_state, is_restart)
+            is_ahead = files.rewind(worker.resumed_file_state, is_restart)
+        if is_ahead:
+            self._context.send(RestartNeeded(reason=OWN_CHECKPOINT_REASON))
         worker.get_file_state = files.state_dict
 
     def _guard_weights(self, worker: Worker) -> None:

@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
-from os import unlink  # While a script catches up, `os.unlink` would spare the run's files.
+from os import rmdir, unlink  # While a script catches up, `os.unlink` would spare the run's files.
 from pathlib import Path
 from typing import Any
 
@@ -58,26 +58,35 @@ class RestartedFiles:
         """Return the state of the main process's files, which belongs in a checkpoint."""
         return file_state(self._files) if self._is_main() else {}
 
-    def rewind(self, saved: FileState | None, is_restart: Callable[[], bool]) -> None:
+    def rewind(self, saved: FileState | None, is_restart: Callable[[], bool]) -> bool:
         """Return to the files of a checkpoint, or with None to those before the first step.
 
         Newer files are set aside only if the run has restarted by itself, because a user who
         resumes it may want what the script has saved when it was stopped.
+
+        Returns:
+            Whether the script has to start again, because it has loaded one of those files.
         """
         if not self._is_main():
-            return
+            return False
         state = self._first_state() if saved is None else saved
         newer = newer_files(self._files, self._earlier - self._watcher.tables, state)
         has_own_checkpoint = not self._reads.isdisjoint(newer)
-        if has_own_checkpoint and saved is None:  # The script does not repeat its earlier steps.
-            return
+        if has_own_checkpoint and saved is None and not is_restart():
+            return False  # The script does not repeat its earlier steps.
         folder = new_kept_folder(self._files)
         newer = [name for name in newer if self._is_stale_result(self._files.project / name)]
-        if newer and not has_own_checkpoint and is_restart():
-            set_aside(self._files, newer, folder)
+        newer = newer if newer and is_restart() else []
+        set_aside(self._files, newer, folder)
+        paths = {name: self._files.project / name for name in newer}
+        is_ahead = any(not paths[name].exists() for name in self._reads & paths.keys())
+        for parent in {path.parent for path in paths.values()} if is_ahead else ():
+            with unwatched(), suppress(OSError):  # An empty folder would pass for a checkpoint.
+                rmdir(parent)
         self._watcher.flush_logs()
         rewind_logs(state.get("log_ends", {}), folder)
         self._watcher.seek_log_ends()
+        return is_ahead
 
     def _is_stale_result(self, path: Path) -> bool:
         """An empty file holds no result, but may tell the script what it has already done."""
