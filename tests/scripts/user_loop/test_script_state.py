@@ -255,6 +255,20 @@ def test_a_resume_with_fewer_epochs_than_were_finished_is_reported():
         run_agents(partial(train, num_epochs=1), rest, first.checkpoint)
 
 
+@pytest.mark.parametrize("first_epoch", [1, 3])
+def test_a_script_that_also_resumes_by_itself_stops_instead_of_losing_epochs(first_epoch):
+    read_first_epoch = iter([0, first_epoch]).__next__
+
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        for _epoch in range(read_first_epoch(), 8):
+            for batch in loader:
+                take_step(model, optimizer, batch)
+
+    with pytest.raises(JobError, match="loop over `_epoch` is already past 2"):
+        resume(train, 10)
+
+
 def test_a_schedule_that_cannot_be_restored_stops_the_script():
     def train(me):
         model, optimizer, loader = prepared(me)

@@ -38,6 +38,11 @@ INDEX_ERROR = (
     "The script cannot continue after a failure or a resume, because its loop over `{name}` does "
     "not reach {value:,} again. Keep the loops of the script as they were, or start a new run."
 )
+AHEAD_ERROR = (
+    "The script cannot continue after a failure or a resume, because its loop over `{name}` is "
+    "already past {value:,}. If the script loads its own checkpoint, start a new run, which "
+    "continues from there. Or let the loop begin where it first did, and run again with --resume."
+)
 UNSAVED_ERROR = (
     "This checkpoint does not hold {names}, which the script keeps from one epoch to the next. "
     "Load the weights in the script, and start a new run."
@@ -336,6 +341,10 @@ class LoopState(ScriptState):
             own = self.variables().indices()
             key = next((key for key, n in wanted.items() if own.get(key, n) != n), None)
             if key is not None and own[key] > wanted[key]:
+                # With no more steps than the saved script, this loop must have begun further on.
+                is_early = epoch == step["epoch"] and self._step["number"] <= step["number"]
+                if is_early and key == next(iter(wanted)):
+                    self._refuse(AHEAD_ERROR.format(name=key[1], value=wanted[key]))
                 return
             if key is None:
                 num_extra += 1
