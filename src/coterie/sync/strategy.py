@@ -219,12 +219,11 @@ class Strategy:
 
     @cached_property
     def is_in_lockstep(self) -> bool:
-        """Whether all agents take each step at the same time, with nothing exchanged beside it."""
+        """Whether all agents take each step together, and no exchange overlaps with a step."""
         may_lag = self.exchange.asynchronous or self.exchange.quorum or self.overlap
         has_own_steps = self.has_dynamic_steps or self.is_timed or self.own_batch
-        needs_all = (
-            self.exchange.required_members() > 1
-        )  # Such a rule ignores the loader's batches.
+        # A rule that needs several members ignores the loader's batches.
+        needs_all = self.exchange.required_members() > 1
         return not (may_lag or has_own_steps or needs_all) and self.worker_grouping is None
 
     @cached_property

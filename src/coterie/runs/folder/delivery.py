@@ -1,4 +1,4 @@
-"""Keeps the verdict on whether the model that a run delivers equals the one that it has trained."""
+"""Records whether a run's saved model gives the same outputs as the model that it has trained."""
 
 from __future__ import annotations
 

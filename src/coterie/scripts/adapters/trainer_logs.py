@@ -84,7 +84,7 @@ class TrainerFigures:
             setattr(self._owners[name], name, value)
 
     def add_sums(self, sums: dict[str, float]) -> None:
-        """Count the batches of all agents."""
+        """Add the totals of all agents to the Trainer's counters."""
         counters = self.counters()
         self.set_counters({name: counters[name] + round(sums.get(name, 0)) for name in counters})
         self._trainer.store_flos()

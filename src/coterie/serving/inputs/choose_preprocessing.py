@@ -118,7 +118,7 @@ def _unchanged_inputs(source: Source, signature: Signature, use: UseSpec) -> Pre
 
 
 def _describe_change(source: Source, signature: Signature) -> str:
-    """Say what changes a run's inputs. Its data shows that if the run has not recorded it."""
+    """Describe the step that changes a run's inputs, from its record or else from its data."""
     step = (source.signature() or signature).changed_by
     specs = [source.spec, *getattr(source.spec, "subtasks", {}).values()]
     keys = [key for each in specs for key in ("collate", "predict") if getattr(each, key, None)]

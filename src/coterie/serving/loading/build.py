@@ -29,7 +29,7 @@ WRAPPER_PREFIXES = ("module.", COMPILED_PREFIX, "model.")
 
 @contextmanager
 def seeded_as_trained(source: Source, spec: AnySpec | None = None) -> Iterator[None]:
-    """Seed the building of a model as its run did, for random constants outside its state dict."""
+    """Use the run's seed in this block, so that a model gets the same unsaved random values."""
     with fork_random_state():
         for each in (spec, *getattr(spec, "tasks", {}).values()):
             if isinstance(ref := getattr(each, "trunk", getattr(each, "model", None)), CallableRef):

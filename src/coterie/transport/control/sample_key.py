@@ -54,7 +54,7 @@ class SampleKey:
         return bytes.fromhex(self.public + own.public) + own._apply(self.public, data)
 
     def open(self, sealed: bytes) -> bytes | None:
-        """Decrypt a result of `seal`, or return None if this is not its private key."""
+        """Decrypt a result of `seal`, or return None without the matching private key."""
         if not self.private or sealed[:KEY_BYTES].hex() != self.public:
             return None
         return self._apply(sealed[KEY_BYTES : 2 * KEY_BYTES].hex(), sealed[2 * KEY_BYTES :])

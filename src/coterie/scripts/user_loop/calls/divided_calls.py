@@ -123,7 +123,7 @@ class DividedCalls:
             self.refuse(self._refusal)
 
     def refuse(self, problem: str) -> None:
-        """Note a reason against dividing. The first one holds for the rest of the run."""
+        """Stop dividing model calls among agents for this run, and keep the first reason."""
         self.problem = self.problem or problem
 
     def begin(self, share: Share | None) -> None:

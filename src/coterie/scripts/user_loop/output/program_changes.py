@@ -102,7 +102,7 @@ class _Version:
 
 
 class _KeptResults:
-    """The run's files and their neighbours, as they were when a program started."""
+    """The files in the run's output folders, as they were before a subprocess started."""
 
     def __init__(self, files: WrittenFiles) -> None:
         self.pid = os.getpid()

@@ -76,13 +76,15 @@ class RestartedFiles:
             return False  # The script does not repeat its earlier steps.
         folder = new_kept_folder(self._files)
         newer = [name for name in newer if self._is_stale_result(self._files.project / name)]
-        newer = newer if newer and is_restart() else []
+        if newer and not is_restart():
+            newer = []
         set_aside(self._files, newer, folder)
         paths = {name: self._files.project / name for name in newer}
         is_ahead = any(not paths[name].exists() for name in self._reads & paths.keys())
-        for parent in {path.parent for path in paths.values()} if is_ahead else ():
-            with unwatched(), suppress(OSError):  # An empty folder would pass for a checkpoint.
-                rmdir(parent)
+        if is_ahead:  # An empty folder would pass for a checkpoint.
+            for parent in {path.parent for path in paths.values()}:
+                with unwatched(), suppress(OSError):
+                    rmdir(parent)
         self._watcher.flush_logs()
         rewind_logs(state.get("log_ends", {}), folder)
         self._watcher.seek_log_ends()

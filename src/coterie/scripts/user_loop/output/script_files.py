@@ -100,7 +100,7 @@ class ScriptFiles:
         return False
 
     def _is_result(self, path: str) -> bool:
-        """Return whether another agent may have written a file, which is no cache."""
+        """Return whether a file may be another agent's result. Cache files are not results."""
         is_new = any(str(each) in self._created for each in (path, *Path(path).parents))
         # Coterie's own threads write files too, but those have no records.
         may_be_unrecorded = not is_new and self._home == (os.getpid(), threading.get_ident())
