@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import lr_scheduler
 from torch.utils.data import TensorDataset
 
+import coterie
 from coterie.config.job import CallableRef, load_job
 from coterie.config.task_specs import MultiSpec
 from coterie.errors import CoterieError, JobError
@@ -156,8 +157,22 @@ def test_a_run_is_resumed_by_its_folder(tmp_path: Path) -> None:
     assert then.summary["metrics"] == whole.summary["metrics"]
 
 
+def test_a_result_stands_for_its_run(tmp_path):
+    first = run(tmp_path)
+    loaded = coterie.load(first, "latest", model=nn.Linear(3, 2), device="cpu")
+    assert torch.equal(loaded.weight, first.weights()["weight"])
+    assert run(tmp_path, until={"steps": 5.0}, resume=first).folder == first.folder
+
+
+@pytest.mark.parametrize("name", ["load", "preprocess", "predict", "evaluate", "generate"])
+def test_the_result_of_a_failed_run_is_not_used_as_a_model(tmp_path, name):
+    failed = RunResult(tmp_path, 1, {"error": "The disk is full."})
+    with pytest.raises(JobError, match=r"has failed.*The disk is full"):
+        getattr(coterie, name)(failed, "latest" if name == "load" else "rows.csv")
+
+
 def test_resume_needs_a_folder(tmp_path):
-    with pytest.raises(JobError, match="`resume` is True"):
+    with pytest.raises(JobError, match="`resume` is a bool"):
         run(tmp_path, resume=True)
 
 

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypedDict, Unpack
 
@@ -16,9 +14,8 @@ from pydantic import Field, JsonValue, NonNegativeInt, PositiveFloat, PositiveIn
 from coterie.config.chat_options import ColumnRole
 from coterie.config.yaml_io import write_inline
 from coterie.errors import JobError
-from coterie.launch.display.joining import showing_how_to_join
+from coterie.launch.display.joining import showing_in_python
 from coterie.launch.display.output import write_lines
-from coterie.launch.display.screens import SCREEN_HEADER, showing_run
 from coterie.launch.finetuning import Finetuning, ReadyJob, write_job
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.options import checked_options
@@ -29,6 +26,7 @@ from coterie.llm.training_data.chat_files import file_names, saved_records
 from coterie.machine.console.terminal import outliving_terminal
 from coterie.monitor.error_lines import print_error
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
+from coterie.runs.folder.run_argument import Run, name_of_argument
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import EventCallback
 
@@ -88,12 +86,12 @@ class Options(TypedDict, total=False):
     dashboard: bool
     overrides: Mapping[str, JsonValue]
     runs: str | Path
-    resume: bool | str | Path
+    resume: Any
     start_from: Any
     show: EventCallback
 
 
-def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options]) -> RunResult:
+def finetune(model: Run, data: Any, **options: Unpack[Options]) -> RunResult:
     """Fine-tune a Hugging Face model, as `coterie finetune` does.
 
     The job file NAME.yaml is written into the working directory. Records that are in memory are
@@ -134,7 +132,7 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         teacher: The model to distil, in any form of `model`.
         compare: Whether the result is compared with its starting point, as it is by default.
         overrides: Other keys of the job, such as `{"task.lora.alpha": 32}`.
-        resume: The run folder or checkpoint to resume from, or True for the newest run of `name`.
+        resume: The result, folder or checkpoint to resume, or True for the newest run of `name`.
         start_from: The run of this model, or its result, from whose weights the new run starts.
         show: A function that is called with each event, instead of showing progress on the screen.
 
@@ -150,10 +148,10 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         return _finetune(model, data, {**given, "rewards": rewards or None, "tools": tools or None})
 
 
-def _finetune(model: str | Path | RunResult, data: Any, given: dict[str, Any]) -> RunResult:
+def _finetune(model: Run, data: Any, given: dict[str, Any]) -> RunResult:
     runs = Path(given.pop("runs", DEFAULT_RUNS_FOLDER))
     show = given.pop("show", None)
-    model = _model_name(model, "model")
+    model = name_of_argument(model, "model")
     has_dashboard = given.pop("dashboard", False)
     if show is not None and has_dashboard:
         raise JobError("`show` replaces the screen and the dashboard. Remove one of the options.")
@@ -175,16 +173,6 @@ def _finetune(model: str | Path | RunResult, data: Any, given: dict[str, Any]) -
     return _train(run, runs, show, has_dashboard, settings.invite)
 
 
-def _model_name(model: object, argument: str) -> str:
-    model = model.folder if isinstance(model, RunResult) else model
-    if not isinstance(model, str | os.PathLike):
-        raise JobError(
-            f"`{argument}` is a {type(model).__name__}, but must be a name on the Hub or a folder. "
-            "Save the model and its tokenizer with `save_pretrained`, and pass their folder."
-        )
-    return str(os.fspath(model))
-
-
 def _settings(given: dict[str, Any]) -> FinetuneSettings:
     """Turn single values into lists, and Python objects into their names."""
     for key in given.keys() & {"keep", "ignore", "full_modules"}:
@@ -192,24 +180,21 @@ def _settings(given: dict[str, Any]) -> FinetuneSettings:
     if (guests := given.get("guests")) is not None:
         given["guests"] = str(guests) if isinstance(guests, int | str) else ",".join(guests)
     if (teacher := given.get("teacher")) is not None:
-        given["teacher"] = _model_name(teacher, "teacher")
+        given["teacher"] = name_of_argument(teacher, "teacher")
     if (start := given.get("start_from")) is not None:
-        given["start_from"] = _model_name(start, "start_from")
+        given["start_from"] = name_of_argument(start, "start_from")
     if not isinstance(given.get("resume", False), bool):
-        given["resume_from"] = Path(given.pop("resume"))
+        resumed = name_of_argument(given.pop("resume"), "resume", may_have_failed=True)
+        given["resume_from"] = Path(resumed)
     keys = [f"{key}={write_inline(value)}" for key, value in given.pop("overrides", {}).items()]
     return FinetuneSettings(**given, changed_keys=keys)
 
 
 @outliving_terminal()
 def _train(
-    run: ReadyJob, runs: Path, show: EventCallback | None, has_dashboard: bool, invites: bool
+    run: ReadyJob, runs: Path, show: EventCallback | None, has_dashboard: bool, invite: bool | None
 ) -> RunResult:
-    own_screen = showing_run(write_lines, has_dashboard, as_json=False)
-    with (
-        own_screen if show is None else nullcontext(partial(_pass_on, show)) as on_screen,
-        showing_how_to_join(run.job, invites, on_screen, write_lines) as on_event,
-    ):
+    with showing_in_python(run.job, invite, show, has_dashboard) as on_event:
         if run.job.federation:
             from coterie.launch.federate import launch_federation
 
@@ -223,11 +208,6 @@ def _train(
     if show is None and "error" in result.summary:
         print_error(str(result.summary["error"]))
     return result
-
-
-def _pass_on(show: EventCallback, event: dict[str, Any]) -> None:
-    if event["kind"] != SCREEN_HEADER:
-        show(event)
 
 
 def _write_warnings(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:

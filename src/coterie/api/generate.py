@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -11,16 +10,15 @@ from typing import Any, Literal, TypedDict, Unpack, overload
 
 from pydantic import NonNegativeFloat, NonNegativeInt, PositiveInt
 
-from coterie.errors import EXIT_FAILED, JobError
+from coterie.errors import JobError
 from coterie.launch.inference.chat import ChatSettings, open_conversation
 from coterie.launch.options import checked_options
-from coterie.launch.result import RunResult
 from coterie.llm.chat.chat_template import check_text
 from coterie.llm.chat.history import checked_history
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
+from coterie.runs.folder.run_argument import Run, name_of_argument
 from coterie.serving.models.language_model import LanguageModel
 
-Model = RunResult | str | Path
 Prompt = str | Sequence[Mapping[str, Any]]
 
 
@@ -38,16 +36,16 @@ class Options(TypedDict, total=False):
     memory: str
     bits: Literal[32, 16, 8, 4]
     speculation: bool
-    draft: str | Path
+    draft: Any
     context: PositiveInt
     runs: str | Path
 
 
 @overload
-def generate(model: Model, prompt: Prompt, **options: Unpack[Options]) -> str: ...  # type: ignore[overload-overlap]
+def generate(model: Run, prompt: Prompt, **options: Unpack[Options]) -> str: ...  # type: ignore[overload-overlap]
 @overload
-def generate(model: Model, prompt: Sequence[Prompt], **options: Unpack[Options]) -> list[str]: ...
-def generate(model: Model, prompt: Any, **options: Unpack[Options]) -> str | list[str]:
+def generate(model: Run, prompt: Sequence[Prompt], **options: Unpack[Options]) -> list[str]: ...
+def generate(model: Run, prompt: Any, **options: Unpack[Options]) -> str | list[str]:
     """Generate a language model's response to a prompt, or to each prompt of a list.
 
     Each call loads the model, so pass many prompts together. A response does not depend on the
@@ -72,31 +70,17 @@ def generate(model: Model, prompt: Any, **options: Unpack[Options]) -> str | lis
     """
     given = checked_options("coterie.generate", options, Options)
     runs = Path(given.pop("runs", DEFAULT_RUNS_FOLDER))
-    given |= {name: str(given[name]) for name in ("step", "stages", "draft") if name in given}
+    given |= {name: str(given[name]) for name in ("step", "stages") if name in given}
+    if "draft" in given:
+        given["draft"] = name_of_argument(given["draft"], "draft")
     settings = ChatSettings(**given)
     if isinstance(prompt, bytes) or not isinstance(prompt, Sequence):
         raise JobError(f"`prompt` is a {type(prompt).__name__}. Pass a text or a list.")
     is_single = isinstance(prompt, str) or (len(prompt) > 0 and isinstance(prompt[0], Mapping))
     prompts = [_checked(each, settings.system) for each in ([prompt] if is_single else prompt)]
-    with open_conversation(source_name(model), settings, runs) as conversation:
+    with open_conversation(name_of_argument(model, "model"), settings, runs) as conversation:
         texts = _respond(conversation.model, prompts, settings)
     return texts[0] if is_single else texts
-
-
-def source_name(model: object) -> str:
-    if isinstance(model, RunResult):
-        if model.exit_code == EXIT_FAILED:
-            raise JobError(
-                f"The run in {model.folder} has failed. Resume it, or pass its folder to use the "
-                f"weights that it has saved. Its error was: {model.summary.get('error')}"
-            )
-        return str(model.folder.absolute())
-    if not isinstance(model, str | os.PathLike):
-        raise JobError(
-            f"`model` is a {type(model).__name__}. Pass the result of coterie.finetune, a folder "
-            "or a name on the Hub."
-        )
-    return os.fspath(model)
 
 
 def _checked(prompt: object, system: str) -> Prompt:

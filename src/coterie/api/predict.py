@@ -8,7 +8,6 @@ from typing import Annotated, Any, Literal, TypedDict, Unpack, overload
 
 from pydantic import Field, NonNegativeInt, PositiveInt
 
-from coterie.api.generate import Model, source_name
 from coterie.config.yaml_io import write_inline
 from coterie.errors import JobError
 from coterie.launch.evaluation.labelled import evaluate_labelled
@@ -17,6 +16,7 @@ from coterie.launch.inference.predict import predictions
 from coterie.launch.options import checked_options
 from coterie.machine.host.keep_awake import keep_awake
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
+from coterie.runs.folder.run_argument import Run, name_of_argument
 from coterie.serving.loading.source import Source
 
 Files = str | Path | Sequence[str | Path]
@@ -58,14 +58,12 @@ class PredictOptions(Options, total=False):
 
 @overload
 def predict(
-    run: Model, data: Files, out: None = None, **options: Unpack[PredictOptions]
+    run: Run, data: Files, out: None = None, **options: Unpack[PredictOptions]
 ) -> list[dict[str, Any]]: ...
 @overload
+def predict(run: Run, data: Files, out: str | Path, **options: Unpack[PredictOptions]) -> Path: ...
 def predict(
-    run: Model, data: Files, out: str | Path, **options: Unpack[PredictOptions]
-) -> Path: ...
-def predict(
-    run: Model, data: Files, out: str | Path | None = None, **options: Unpack[PredictOptions]
+    run: Run, data: Files, out: str | Path | None = None, **options: Unpack[PredictOptions]
 ) -> Any:
     """Run a model on every row of some files, as `coterie predict` does.
 
@@ -87,18 +85,16 @@ def predict(
     (settings := PredictSettings(**given, out=Path(out) if out else None)).check()
     suffix = settings.out.suffix.lower() if settings.out else ""
     paths = _paths(data)
-    if Source.find(source_name(run), runs).is_forecast:
+    if Source.find(name_of_argument(run), runs).is_forecast:
         from coterie.launch.inference.forecast import predict_future
 
-        _, future = predict_future(source_name(run), paths, settings, runs)
+        _, future = predict_future(name_of_argument(run), paths, settings, runs)
         return settings.out or future
-    with keep_awake(), predictions(source_name(run), paths, settings, runs, suffix) as rows:
+    with keep_awake(), predictions(name_of_argument(run), paths, settings, runs, suffix) as rows:
         return settings.out or [*rows]
 
 
-def evaluate(
-    run: Model, data: Files, label: str = "", **options: Unpack[Options]
-) -> dict[str, Any]:
+def evaluate(run: Run, data: Files, label: str = "", **options: Unpack[Options]) -> dict[str, Any]:
     """Score a model on labelled data. A language model gets its loss, whatever its objective was.
 
     Args:
@@ -116,7 +112,7 @@ def evaluate(
     given, runs = _settings(checked_options("coterie.evaluate", options, Options))
     (settings := BatchSettings(**given)).check()
     with keep_awake():
-        source = Source.find(source_name(run), runs)
+        source = Source.find(name_of_argument(run), runs)
         return evaluate_labelled(source, _paths(data), label, settings, runs)[0]
 
 

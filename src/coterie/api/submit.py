@@ -23,6 +23,7 @@ from coterie.pool.overview import job_row
 from coterie.pool.queue import Entry, Queue, priority_of
 from coterie.pool.sweeps.results import ranking
 from coterie.pool.waiting import mark_reported, wait_for
+from coterie.runs.folder.run_argument import Result, name_of_argument
 
 COMMAND = module_command("coterie.cli", "submit", "--json")
 Priority = Literal["low", "normal", "high"]
@@ -152,7 +153,7 @@ class QueuedSweep:
 @overload
 def submit(
     command: str | Job,
-    *arguments: str | float | os.PathLike[str],
+    *arguments: str | float | os.PathLike[str] | Result,
     priority: Priority = ...,
     min_devices: int | None = ...,
     max_devices: int | None = ...,
@@ -161,7 +162,7 @@ def submit(
 @overload
 def submit(
     command: str | Job,
-    *arguments: str | float | os.PathLike[str],
+    *arguments: str | float | os.PathLike[str] | Result,
     priority: Priority = ...,
     min_devices: int | None = ...,
     max_devices: int | None = ...,
@@ -170,7 +171,7 @@ def submit(
 ) -> QueuedSweep: ...
 def submit(
     command: str | Job,
-    *arguments: str | float | os.PathLike[str],
+    *arguments: str | float | os.PathLike[str] | Result,
     priority: Priority = "normal",
     min_devices: int | None = None,
     max_devices: int | None = None,
@@ -208,6 +209,7 @@ def submit(
         after = [after]
     flags += [f"--after={getattr(job, 'id', getattr(job, 'name', job))}" for job in after]
     flags += [*_sweep_flags(sweep, more.pop("trials", None)), *_job_flags(more)]
+    arguments = tuple(name_of_argument(a) if isinstance(a, Result) else a for a in arguments)
     for each in arguments:
         if not isinstance(each, str | int | float | os.PathLike):
             raise JobError(

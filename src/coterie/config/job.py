@@ -195,11 +195,14 @@ class Agents(JobSection):
     in_pool: Flag = False
     """Whether a pool assigns the agents. The run then waits for them without a time limit, and
     `until.minutes` includes the training before each resume. `coterie pool` sets this key."""
+    invited: Flag | None = None
+    """Whether the run was started with `--invite`, so that it invites again when it is resumed.
+    Coterie sets this key."""
     join_timeout_s: Positive = 60.0
     """The seconds to wait for all agents to join before the run fails. Jobs that fine-tune a
     language model wait 900 seconds by default."""
 
-    _serialize = omitted_if_none("start_early", "share_evaluation")
+    _serialize = omitted_if_none("start_early", "share_evaluation", "invited")
 
     __get_pydantic_json_schema__ = classmethod(
         with_short_form({"anyOf": [{"type": "integer", "minimum": 1}, {"const": "auto"}]})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from functools import partial
@@ -17,6 +16,7 @@ from coterie.federation.networked import NetworkLink
 from coterie.federation.owner import OwnerAgent, owner_task
 from coterie.federation.server import FederatedRun, GuestLink
 from coterie.federation.simulated import SimulatedLink, simulated_data
+from coterie.launch.display.joining import python_screen
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import keep_base_files, pin_base_model, pin_versions
 from coterie.launch.start.starting_point import find_starting_point, parent_of
@@ -26,6 +26,7 @@ from coterie.launch.train import (
     check_options,
     describe_job,
     reference_to,
+    resumed_path,
     start_with_options,
 )
 from coterie.machine.console.terminal import outliving_terminal
@@ -80,7 +81,7 @@ def federate(
         scheduler: A function that creates a learning-rate scheduler from the optimizer. The
             scheduler steps once per round.
         runs: The folder in which the run folder is created. The default is "runs".
-        resume: The run folder or checkpoint folder to resume from.
+        resume: The result, run folder or checkpoint folder to resume from.
         show: A function that is called with each event, instead of showing progress on the screen.
 
     Returns:
@@ -111,13 +112,15 @@ def federate(
         settings["trusted"], trusted = reference_to(trusted), resolve_dataset("trusted", trusted)
     data = describe_job([task], optimizer, batch, until, options)
     job = parse_job({**data, "federation": settings}, "coterie.federate")
-    job = _pin_split(job, _checkpoint_of(options.get("resume")))
+    job = _pin_split(job, _checkpoint_of(resumed_path(options)))
     task = with_transformed_tables(task, transform_of(job, task))
     owner = OwnerAgent(job, validate_task(task), optimizer, trusted, options.get("scheduler"))
     link = SimulatedLink(
         owner, simulated_data(owner, guests if isinstance(guests, Mapping) else None)
     )
-    return start_with_options("coterie.federate", partial(run_federation, owner, link), options)
+    start = partial(run_federation, owner, link)
+    screen = python_screen(options.get("show"))
+    return start_with_options("coterie.federate", start, options, screen)
 
 
 def launch_federation(
@@ -137,8 +140,8 @@ def launch_federation(
     return run_federation(owner, link, runs, resume, show)
 
 
-def _checkpoint_of(resume: str | os.PathLike[str] | None) -> Path | None:
-    return checkpoint.load_resumable(Path(resume), reads_files=False)[0].folder if resume else None
+def _checkpoint_of(resume: Path | None) -> Path | None:
+    return checkpoint.load_resumable(resume, reads_files=False)[0].folder if resume else None
 
 
 def _pin_split(job: Job, checkpoint_folder: Path | None) -> Job:

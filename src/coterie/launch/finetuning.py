@@ -254,6 +254,7 @@ class Finetuning(ReadyJob):
         own = JobRuns(job, path, runs, is_generated=True)
         resume_path = choose_run(own, own.resume_path(settings.resume, settings.resume_from))
         job = own.recorded(resume_path, settings.is_named)
+        job = settings.with_earlier_invitation(job, resume_path, settings.changed_keys)
         job = with_resumed_rate(job, settings, resume_path)
         if not isinstance(prepared, FinetuningJob):
             return ReadyJob(job, resume_path, write_output)

@@ -11,6 +11,7 @@ from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.manifest import read_meta, shard_files
 from coterie.runs.folder.find_run import find_run
+from coterie.runs.folder.run_argument import Run, name_of_argument
 from coterie.runs.folder.run_folder import resumes_without_checkpoint
 
 if TYPE_CHECKING:
@@ -23,7 +24,7 @@ class RunResult:
     """The result of `coterie.train`, `coterie.finetune` or `coterie.federate`.
 
     Attributes:
-        folder: The run folder, which `coterie.load` and the `resume` option accept.
+        folder: The run folder. Every function that takes it also takes the result itself.
         exit_code: 0 if the run finished, 1 if it failed, and 130 if it was interrupted.
         summary: The fields of the run's `summary` event, with the last evaluation in `metrics`.
             The scores of the weights that `coterie.load` returns are in `best`. If the run failed,
@@ -74,7 +75,7 @@ class RunResult:
 
     def plot(
         self,
-        *others: RunResult | str | Path,
+        *others: Run,
         metrics: str | Sequence[str] = (),
         out: str | Path | None = None,
     ) -> Figure:
@@ -94,7 +95,7 @@ class RunResult:
         """
         from coterie.monitor.plots import comparison, files
 
-        named = (str(run.folder if isinstance(run, RunResult) else run) for run in (self, *others))
+        named = (name_of_argument(run, "others", may_have_failed=True) for run in (self, *others))
         runs = comparison.read_runs([find_run(name, self.folder.parent) for name in named])
         wanted = [metrics] if isinstance(metrics, str) else metrics
         if out is not None:

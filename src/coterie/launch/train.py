@@ -8,12 +8,11 @@ import operator
 import os
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import AbstractContextManager
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Literal, TypedDict, Unpack
 
-from rich.console import Console
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -24,6 +23,8 @@ from coterie.config.job import Job, parse_job
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.support import unsupported
 from coterie.errors import JobError
+from coterie.launch.display.joining import showing_in_python
+from coterie.launch.jobs.run_settings import RunSettings
 from coterie.launch.options import check_names
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import is_in_process, launch
@@ -32,8 +33,8 @@ from coterie.machine.compute.torch_device import best_device
 from coterie.machine.console.terminal import outliving_terminal
 from coterie.monitor.error_lines import print_error
 from coterie.monitor.keras_callbacks import KerasCallbacks
-from coterie.monitor.screen import choose_screen
 from coterie.runs.folder.job_runs import name_of_run
+from coterie.runs.folder.run_argument import Run, name_of_argument
 from coterie.runs.limits import BUDGET_KEYS
 from coterie.runs.log.event_text import EventCallback
 from coterie.tasks.base import NamedTask
@@ -55,7 +56,7 @@ class RunOptions(TypedDict, total=False):
     """The keyword arguments that `train` and `federate` share."""
 
     runs: str | Path
-    resume: str | Path | None
+    resume: Run | None
     show: EventCallback | None
     scheduler: MakeScheduler | None
     # Keys of the job file.
@@ -76,7 +77,8 @@ class TrainOptions(RunOptions, total=False):
 
     scheduler_every: Literal["epoch", "step"]
     priority: Mapping[str, float]
-    start_from: str | Path | RunResult
+    invite: bool
+    start_from: Run
     # Keys of the job file.
     agents: int | Mapping[str, Any]
     exact: bool
@@ -125,8 +127,10 @@ def train(
         scheduler: A function that creates a learning-rate scheduler from the optimizer.
         scheduler_every: When the scheduler steps: after each "epoch" (the default) or "step".
         priority: The weight of each of several tasks, by name. The default is 1.
+        invite: Whether to listen on the network and print a code for other machines, as `--invite`
+            does. By default, only a resumed run that has invited before does that.
         runs: The folder in which the run folder is created. The default is "runs".
-        resume: The run folder or checkpoint folder to resume from.
+        resume: The result, run folder or checkpoint folder to resume from.
         start_from: The run from whose best weights the new run starts: its name, its folder or its
             result. A checkpoint's folder names other weights.
         show: A function that is called with each event, instead of showing progress on the screen.
@@ -154,7 +158,7 @@ def train(
     check_options("coterie.train", options, TrainOptions.__optional_keys__)
     tasks = _check_tasks(task)
     data = describe_job(tasks, optimizer, batch, until, options)
-    job = parse_job({"agents": 1, **data}, "coterie.train")
+    job = _job_with_invitation(data, options)
     setups = None
     if not is_in_process(job):
         parts = {key: data.get(key, {}) for key in ("optimizer", "scheduler")}
@@ -164,7 +168,27 @@ def train(
     if is_in_process(job):
         setups = _build_setups(job, tasks, optimizer or _optimizer_of(job), options)
     start = functools.partial(launch, job, setups=setups)
-    return start_with_options("coterie.train", start, options)
+    screen = showing_in_python(job, options.get("invite"), show)
+    return start_with_options("coterie.train", start, options, screen)
+
+
+def _job_with_invitation(data: Mapping[str, Any], options: TrainOptions) -> Job:
+    """Return the job of a call, opened to other machines if the call or its resumed run invites."""
+    invite = options.get("invite")
+    if invite is not None and not isinstance(invite, bool):
+        raise JobError(f"`invite` is {invite!r:.60}. Pass True or False.")
+    agents = data.get("agents", 1)
+    given_keys = [key for key in data if key in options]
+    if isinstance(agents, Mapping):
+        given_keys += [f"agents.{key}" for key in agents]
+    settings = RunSettings(invite=invite)
+    if invite and agents == 0:  # A job without agents is invalid until it has remote ones.
+        settings = RunSettings(invite=True, agents=0)
+        agents = 1
+    job = settings.with_invitation(
+        parse_job({**data, "agents": agents}, "coterie.train"), given_keys
+    )
+    return settings.with_earlier_invitation(job, resumed_path(options), given_keys)
 
 
 @outliving_terminal()
@@ -172,15 +196,15 @@ def start_with_options(
     function: str,
     start: Callable[[Path, Path | None, EventCallback], RunResult],
     options: RunOptions,
+    screen: AbstractContextManager[EventCallback],
 ) -> RunResult:
-    """Call `start` with `runs`, `resume` and `show`. Without `show`, the screen shows the run."""
+    """Call `start` with `runs`, `resume` and the screen. Without `show`, report a failure."""
     runs = Path(options.get("runs") or "runs")
-    resume = options.get("resume")
-    resume_path = None if resume is None else Path(resume)
-    if (show := options.get("show")) is not None:
-        return start(runs, resume_path, show)
-    with closing(choose_screen(Console())) as screen:
-        result = start(runs, resume_path, screen.show)
+    resume_path = resumed_path(options)
+    with screen as on_event:
+        result = start(runs, resume_path, on_event)
+    if options.get("show") is not None:
+        return result
     if result.exit_code and result.resume_argument:
         print(f"to resume: {function}(..., {result.resume_argument})", file=sys.stderr)
     if "error" in result.summary:
@@ -201,9 +225,13 @@ def check_options(function: str, options: Mapping[str, object], known: Collectio
         advice[key] = "Pass an optimizer such as functools.partial(torch.optim.Adam, lr=...)."
     advice |= {key: f"Pass until={{{key!r}: ...}} instead." for key in (*BUDGET_KEYS, "patience")}
     check_names(function, options, known, advice, ("batch", "optimizer", "until"))
-    resume = options.get("resume")
-    if resume is not None and not isinstance(resume, str | os.PathLike):
-        raise JobError(f"`resume` is {resume!r:.60}. Pass the folder of a run or of a checkpoint.")
+
+
+def resumed_path(options: Mapping[str, object]) -> Path | None:
+    """Return the path that the option `resume` names, or None for a new run."""
+    if (resume := options.get("resume")) is None:
+        return None
+    return Path(name_of_argument(resume, "resume", may_have_failed=True))
 
 
 def _metrics_of(task: NamedTask) -> dict[str, Any]:
@@ -290,12 +318,10 @@ def describe_job(
     for key in given.keys() & Job.model_fields.keys():
         data[key] = dict(given[key]) if isinstance(given[key], Mapping) else given[key]
     if (start := given.get("start_from")) is not None:
-        start = start.folder if isinstance(start, RunResult) else start
-        if not isinstance(start, str | os.PathLike):
-            raise JobError(f"`start_from` is {start!r:.60}. Pass a run's name, folder or result.")
+        start = name_of_argument(start, "start_from")
         data["start_from"] = StartingPoint.find(Path(start), Path(given.get("runs", "runs"))).path
-    if "resume" in given and "name" not in given:
-        data["name"] = name_of_run(Path(given["resume"])) or data["name"]
+    if (resumed := resumed_path(given)) and "name" not in given:
+        data["name"] = name_of_run(resumed) or data["name"]
     data["root"] = str(Path(data["root"]).resolve())
     data |= {"optimizer": reference_to(optimizer)} if optimizer is not None else {}
     data |= {"batch": batch} if batch is not None else {}

@@ -41,7 +41,15 @@ YieldAbove = Annotated[
 class MachineOptions:
     """The options for other machines, which all commands that train with agents have."""
 
-    invite: Invite = False
+    invite: Annotated[
+        bool | None,
+        typer.Option(
+            "--invite/--no-invite",
+            help="Listen on the network, and print a short code with which another machine joins. "
+            "A resumed run invites again by default.",
+            show_default=False,
+        ),
+    ] = None
     listen: Annotated[
         str,
         typer.Option(

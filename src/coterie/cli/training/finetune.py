@@ -330,7 +330,8 @@ def finetune(
         # A run that is continued must keep its examples and its starting point.
         written = replace(settings, resume=options.resume or options.continues)
         # An earlier run, guests and the user's own code can each change the printed command.
-        if options.invite and data and not (written.resume or options.guests or options.rewards):
+        is_resumed = written.resume or options.resume_from
+        if options.invite and data and not (is_resumed or options.guests or options.rewards):
             changed_keys = settings.changed_keys or ()
             stack.enter_context(
                 inviting_before_job(options.listen, changed_keys, write_output, "language_model")
@@ -351,7 +352,7 @@ def finetune(
         run.job = options.with_keys(run.job)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         if run.job.federation:
-            flags = FederateFlags(invite=options.invite)
+            flags = FederateFlags(invite=bool(options.invite))
             federate_and_exit(run.job, flags, runs, run.resume_path, screen, write_output)
             return
         launching = {"runs": runs, "resume": run.resume_path, "on_built": run.on_built}

@@ -42,6 +42,7 @@ from coterie.errors import JobError
 from coterie.launch.display.joining import (
     inviting_before_job,
     inviting_before_run,
+    mention_idle_machines,
     showing_how_to_join,
 )
 from coterie.launch.display.screens import showing_run
@@ -314,8 +315,9 @@ def train(
         job = options.with_keys(job)
         job = options.settings().with_invitation(job, options.changed_keys)
         job, resume_path = choose_run(job, path, runs, options, write_output)
+        job = options.settings().with_earlier_invitation(job, resume_path, overrides)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
-        run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
+        run_job(job, runs, resume_path, screen, write_output, invite=options.invite)
 
 
 def _try_job(job: Job) -> str:
@@ -392,11 +394,11 @@ def run_job(
     screen: AbstractContextManager[EventCallback],
     write_output: WriteOutput,
     finish: Callable[[Path], Mapping[str, Any]] | None = None,
-    invites: bool = False,
+    invite: bool | None = False,
 ) -> None:
     """Run a job, or resume it from `resume_path`, as `launch_and_exit` does."""
     options = {"runs": runs, "resume": resume_path}
-    launch_and_exit(job, options, screen, write_output, finish, invites)
+    launch_and_exit(job, options, screen, write_output, finish, invite)
 
 
 def launch_and_exit(
@@ -405,7 +407,7 @@ def launch_and_exit(
     screen: AbstractContextManager[EventCallback],
     write_output: WriteOutput,
     finish: Callable[[Path], Mapping[str, Any]] | None,
-    invites: bool,
+    invite: bool | None,
 ) -> None:
     """Run a job, show its events, and exit with its exit code.
 
@@ -415,23 +417,25 @@ def launch_and_exit(
 
     After a successful run, `finish` receives its folder and returns more fields for the summary.
     By default, a fine-tuning shows the comparison that its log holds. `options` are for `launch`.
+    `invite` is None if the user has not decided about other machines.
     """
     from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 
     with fork_server_for(job), ExitStack() as stack:
-        if invites:
+        if job.agents.invited:
             stack.enter_context(inviting_before_run(job, write_output))
         from coterie.launch.start.choose_trainer import launch
 
         gc.freeze()  # Collecting the imported modules would delay the exit.
+        if invite is None:
+            mention_idle_machines(job, "add --invite", write_output)
+        invites = bool(job.agents.invited)
         with screen as shown, showing_how_to_join(job, invites, shown, write_output) as show:
             result = launch(job, show=show, **options)
     _, traceback_text = split_traceback(str(result.summary.get("error", "")))
     if result.exit_code == EXIT_INTERRUPTED or traceback_text:
         command = result.resume_command
         if command:
-            if invites:
-                command += _invite_options(job)
             write_output(None, [f"to resume: {command}"])
     if finish is None and getattr(job.task, "kind", None) == "language_model":
         from coterie.launch.finetuning import show_logged_comparison
@@ -441,18 +445,6 @@ def launch_and_exit(
     if finish and result.exit_code == 0:
         more = finish(result.folder)
     exit_with_summary({**result.summary, **more}, result.exit_code, write_output)
-
-
-def _invite_options(job: Job) -> str:
-    """Return the options that invite to a resumed run without offering more than before."""
-    from coterie.launch.jobs.open_job import can_ship
-
-    options = ["--invite"]
-    if host_of(job.listen) in LOOPBACK_HOSTS:
-        options += ["--set", f"listen={job.listen}"]
-    if not (job.federation or job.agents.ship) and can_ship(job):
-        options += ["--set", "agents.ship=false"]
-    return f" {shell_words(*options)}"
 
 
 @dataclass(frozen=True)
@@ -512,8 +504,9 @@ def run(
             raise typer.Exit(run_instead([sys.executable, *words], os.environ))
         job = options.settings().with_invitation(options.with_keys(job), overrides)
         job, resume_path = choose_run(job, Path(words[0]), runs, options, write_output)
+        job = options.settings().with_earlier_invitation(job, resume_path, overrides)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
-        run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
+        run_job(job, runs, resume_path, screen, write_output, invite=options.invite)
 
 
 @dataclass(frozen=True)
@@ -548,6 +541,11 @@ class OpenRunOptions(ScriptOptions):
 
     def overrides(self) -> list[str]:
         return [*super().overrides(), *parse_overrides([self.engine] if self.engine else [])]
+
+    def agent_keys(self) -> list[str]:
+        """Return the keys that these options set, which a resumed run does not inherit."""
+        is_set = {"remote": self.wait > 1, "ship": self.ship, "key_minutes": self.key_minutes}
+        return [f"agents.{key}" for key, value in is_set.items() if value]
 
     def agent_settings(self, agents: Mapping[str, Any]) -> dict[str, Any]:
         """Return the job's `agents` section with these options applied."""
@@ -597,15 +595,19 @@ def up(
         if is_overridden("listen", all_overrides) and host_of(job.listen) in LOOPBACK_HOSTS:
             options = replace(options, listen=options.listen or job.listen)
         job = _open_to_others(job, options, str(path))
+        settings = options.settings()
         if options.invite:
-            job = options.settings().with_invitation(job, [*all_overrides, f"listen={job.listen}"])
+            job = settings.with_invitation(job, [*all_overrides, f"listen={job.listen}"])
         job, resume_path = choose_run(job, path, runs, options, write_output)
+        job = settings.with_earlier_invitation(
+            job, resume_path, [*all_overrides, *options.agent_keys()]
+        )
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         if options.continues and is_pod_command():
             from coterie.launch.start.failed_starts import ending_failed_starts
 
             screen = ending_failed_starts(screen)
-        run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
+        run_job(job, runs, resume_path, screen, write_output, invite=options.invite)
 
 
 def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]) -> Job:
@@ -631,7 +633,7 @@ def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
     from coterie.launch.jobs.open_job import ONE_DAY_S, inviting_address, reachable_address
 
     job_data = options.with_keys(job).model_dump(by_alias=True)
-    agents = options.agent_settings(job_data["agents"])
+    agents = options.agent_settings(job_data["agents"]) | {"invited": None}
     if "join_timeout_s" not in job.agents.model_fields_set:
         agents["join_timeout_s"] = ONE_DAY_S
     default_address = inviting_address if options.invite else reachable_address
@@ -698,7 +700,9 @@ def federate_and_exit(
         if options.simulate:
             command += " --simulate"
         if options.invite:
-            command += _invite_options(job)
+            command += " --invite"
+        if options.invite and host_of(job.listen) in LOOPBACK_HOSTS:
+            command += f" --set {shell_words(f'listen={job.listen}')}"
         write_output(None, [f"to resume: {command}"])
     exit_with_summary(result.summary, result.exit_code, write_output)
 

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import shlex
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from coterie.errors import CoterieError
-from coterie.launch.display.output import WriteOutput
+from coterie.launch.display.output import WriteOutput, write_lines
+from coterie.launch.display.screens import SCREEN_HEADER, showing_run
+from coterie.machine.host.identity import config_folder
 from coterie.machine.network.addresses import LOOPBACK_HOSTS, host_of
 from coterie.machine.network.interfaces import reachable_endpoint
-from coterie.runs.log.event_text import Event, EventCallback
+from coterie.runs.folder.find_run import JOB_NAME_VARIABLE
+from coterie.runs.log.event_text import Event, EventCallback, join_some
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
@@ -60,6 +65,58 @@ def showing_how_to_join(
         on_screen(event)
 
     return nullcontext(show)
+
+
+def python_screen(
+    show: EventCallback | None, has_dashboard: bool = False
+) -> AbstractContextManager[EventCallback]:
+    """Return the screen for the run of a Python function, or else the caller's `show`."""
+    if show is not None:
+        return nullcontext(show)
+    return showing_run(write_lines, has_dashboard, as_json=False)
+
+
+@contextmanager
+def showing_in_python(
+    job: Job, invite: bool | None, show: EventCallback | None, has_dashboard: bool = False
+) -> Iterator[EventCallback]:
+    """Yield the callback for the run of a Python function, and print how machines can join."""
+    if show is None and invite is None:
+        mention_idle_machines(job, "pass invite=True", write_lines)
+    with python_screen(show, has_dashboard) as on_screen:
+        if not (job.agents.remote or job.federation):
+            yield on_screen  # Training in this process recognises Keras callbacks by their class.
+            return
+        if show is not None:
+            on_screen = partial(_pass_on, show)
+        invites = bool(invite or job.agents.invited)
+        with showing_how_to_join(job, invites, on_screen, write_lines) as on_event:
+            yield on_event
+
+
+def _pass_on(show: EventCallback, event: dict[str, Any]) -> None:
+    if event["kind"] != SCREEN_HEADER:
+        show(event)
+
+
+def mention_idle_machines(job: Job, remedy: str, write_output: WriteOutput) -> None:
+    """Name the paired machines that could work for a run that uses no other machine."""
+    has_others = job.agents.remote or job.federation or job.engine.kind != "local"
+    if has_others or JOB_NAME_VARIABLE in os.environ or not _has_pairings():
+        return
+    from coterie.transport.pairing.store import PairingStore
+
+    if names := sorted({each.peer.name for each in PairingStore().idle_agents()}):
+        noun = "machine" if len(names) == 1 else "machines"
+        text = f"To train on your paired {noun} {join_some(names, ', ')} too, {remedy}."
+        write_output(None, [text])
+
+
+def _has_pairings() -> bool:
+    """Look for pairings without importing their store, which would delay every run."""
+    with suppress(OSError, RuntimeError):  # The user may have no home.
+        return any(config_folder().glob("*.pairing"))
+    return False
 
 
 def key_instructions(endpoint: str, key: str, ships_code: bool, listen_option: str) -> list[str]:

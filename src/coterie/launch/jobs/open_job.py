@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from coterie.config.job import Job, parse_job
 from coterie.config.user_code import MAX_SHIPPED_BYTES, read_sources
@@ -11,6 +12,7 @@ from coterie.machine.compute.devices import visible_gpus
 from coterie.machine.network.addresses import (
     LOOPBACK_HOSTS,
     format_host_port,
+    host_of,
     is_wildcard,
     listen_on,
     split_host_port,
@@ -18,6 +20,12 @@ from coterie.machine.network.addresses import (
 from coterie.machine.network.interfaces import reachable_hosts
 
 ONE_DAY_S = 86_400.0  # The default time to wait for remote agents.
+# With these keys, a resumed run has the address of its invitation and offers no more than before.
+INVITATION_KEYS = (
+    *("listen", "share_data", "agents.ship", "agents.key_minutes", "agents.remote"),
+    *("agents.start_early", "agents.share_evaluation"),
+    *("engine.inputs", "engine.env", "engine.secrets"),
+)
 
 
 def is_overridden(key: str, overrides: Sequence[str]) -> bool:
@@ -67,7 +75,35 @@ def inviting_job(
         agents["join_timeout_s"] = max(agents["join_timeout_s"], ONE_DAY_S)
     if offers_files:
         data["share_data"] = job.share_data is not False
+        agents["invited"] = True
     return parse_job(data | {"listen": listen}, f"The job with {option}")
+
+
+def inviting_again(job: Job, before: Job, overrides: Sequence[str], has_local_agents: bool) -> Job:
+    """Return a resumed job with the invitation of its run, except for the keys in `overrides`."""
+    data = job.model_dump(by_alias=True)
+    earlier = before.model_dump(by_alias=True)
+    for key in INVITATION_KEYS:
+        if not is_overridden(key, overrides):
+            name = key.rpartition(".")[2]
+            _section(data, key)[name] = _section(earlier, key).get(name)
+    if job.share_data is False:  # The job file may have withdrawn the samples since then.
+        data["share_data"] = False
+    kept = [*overrides, "agents.ship"]
+    if host_of(before.listen) in LOOPBACK_HOSTS:  # `inviting_job` would open all interfaces.
+        kept.append("listen")
+    return inviting_job(parse_job(data, "The resumed job"), kept, has_local_agents)
+
+
+def _section(data: dict[str, Any], key: str) -> Any:
+    return data[key.partition(".")[0]] if "." in key else data
+
+
+def without_invitation(job: Job) -> Job:
+    """Return the job of a run that has invited, for this machine alone."""
+    data = job.model_dump(by_alias=True, exclude={"listen": True, "agents": {"remote", "invited"}})
+    data["agents"]["local"] = job.agents.local or "auto"
+    return parse_job(data, "The job with --no-invite")
 
 
 def inviting_address(listen: str) -> str:

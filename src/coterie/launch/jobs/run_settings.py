@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from coterie.errors import JobError
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 class RunSettings:
     """Common job keys. One that is given overrides the job file."""
 
-    invite: bool = False
+    invite: bool | None = None  # With None, a resumed run invites if it has done so before.
     share_data: bool | None = None
     keep_samples: bool = False
     backup_on: str | None = None
@@ -69,9 +70,28 @@ class RunSettings:
 
     def with_invitation(self, job: Job, overrides: Sequence[str] | None) -> Job:
         """Return the job, opened to other machines if `invite` or `listen` is set."""
-        from coterie.launch.jobs.open_job import inviting_job
+        from coterie.launch.jobs.open_job import inviting_job, without_invitation
 
+        if job.agents.invited and self.invite is False:
+            job = without_invitation(job)
+        elif job.agents.invited:  # A copy of a run's job file must not invite by itself.
+            job = job.model_copy(update={"agents": job.agents.model_copy(update={"invited": None})})
         if not (self.invite or self.listen):
             return job
         overrides = [*self.overrides(), *(overrides or ())]
-        return inviting_job(job, overrides, self.agents != 0, offers_files=self.invite)
+        return inviting_job(job, overrides, self.agents != 0, offers_files=bool(self.invite))
+
+    def with_earlier_invitation(
+        self, job: Job, resumed: Path | None, overrides: Sequence[str] | None
+    ) -> Job:
+        """Return the job with the invitation of the run that it resumes, if that had one."""
+        from coterie.launch.jobs.open_job import inviting_again
+        from coterie.runs.folder.job_runs import job_of_run
+
+        before = job_of_run(resumed) if resumed else None
+        if before is None or not before.agents.invited:
+            return job
+        if self.invite is False or job.engine.kind != "local":
+            return job
+        overrides = [*self.overrides(), *(overrides or ())]
+        return inviting_again(job, before, overrides, self.agents != 0)

@@ -105,7 +105,7 @@ class JobRuns:
             return True
         if self.file.suffix == ".py":
             return self.job.name == script_run_name(self.file.stem)
-        before = _job_at(resumed)
+        before = job_of_run(resumed)
         own = _read_job(self.file)
         is_same_file = before is not None and self._name in before.job_files
         return is_same_file and own is not None and own.name == self.job.name
@@ -198,11 +198,12 @@ class JobRuns:
 
 def name_of_run(resumed: Path) -> str:
     """Return the name of the job that has written a run or a checkpoint, or "" if it is unknown."""
-    job = _job_at(resumed)
+    job = job_of_run(resumed)
     return job.name if job else ""
 
 
-def _job_at(resumed: Path) -> Job | None:
+def job_of_run(resumed: Path) -> Job | None:
+    """Return the job that has written a run or a checkpoint, if it is known."""
     parent = resumed.absolute().parent
     return _read_job((parent.parent if parent.name == "checkpoints" else resumed) / "job.yaml")
 

@@ -31,6 +31,7 @@ from coterie.runs.checkpoints.best_weights import logged_scores, read_score
 from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
+from coterie.runs.folder.run_argument import Run, name_of_argument
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
@@ -96,7 +97,7 @@ class TrainedModel:
 
 
 def load(
-    run: str | Path,
+    run: Run,
     step: str | int = BEST,
     *,
     device: str | None = None,
@@ -113,9 +114,9 @@ def load(
     A recurrent policy also gets `action_and_state(observations, state=None, action_mask=None)`.
 
     Args:
-        run: The name or folder of a run. For a run with several separate tasks, use `RUN/TASK`. A
-            safetensors file, the folder of a Hugging Face model or adapter, or a name on the Hub is
-            also accepted.
+        run: A run's result, name or folder. For a run with several separate tasks, use `RUN/TASK`.
+            A safetensors file, the folder of a Hugging Face model or adapter, or a name on the Hub
+            is also accepted.
         step: `"best"`, `"latest"`, or a step that has a checkpoint. If the run has no best weights,
             the latest are loaded with a warning.
         device: The device to load the model on. The default is a GPU if there is one.
@@ -136,7 +137,8 @@ def load(
     Traceback (most recent call last):
     coterie.errors.JobError: ...runs/none...
     """
-    trained = load_trained(Source.find(run, runs), step, device=device, model=model)
+    source = Source.find(name_of_argument(run), runs)
+    trained = load_trained(source, step, device=device, model=model)
     if trained.policy_task is not None and not raw:
         add_actions(trained.module, trained.policy_task)
     return trained.module

@@ -21,6 +21,7 @@ from coterie.llm.generation.request import Request
 from coterie.llm.generation.text import as_outputs
 from coterie.llm.training_data.chat_examples import image_files
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
+from coterie.runs.folder.run_argument import Run, name_of_argument
 from coterie.serving.inputs.input_forms import as_run_reads, read_files
 from coterie.serving.inputs.preprocessing import read_tensors
 from coterie.serving.inputs.raw_tables import federated_task
@@ -46,11 +47,11 @@ BATCH_SIZE = 256
 NUM_SHOWN = 10
 
 
-def preprocess(run: str | Path, data: str | Path, *, runs: str | Path = DEFAULT_RUNS_FOLDER) -> Any:
+def preprocess(run: Run, data: str | Path, *, runs: str | Path = DEFAULT_RUNS_FOLDER) -> Any:
     """Convert raw data to the input of `coterie.load(run)` and of the run's exports.
 
     Args:
-        run: The name or folder of a run, or `RUN/TASK`.
+        run: A run's result, name or folder, or `RUN/TASK`.
         data: A file or a folder of images, which is read as `coterie predict` reads it.
         runs: The folder in which runs are looked up by name.
 
@@ -60,6 +61,7 @@ def preprocess(run: str | Path, data: str | Path, *, runs: str | Path = DEFAULT_
     Raises:
         JobError: If the data does not fit the model, or the model generates text.
     """
+    run = name_of_argument(run)
     if not isinstance(model := open_model(run, device="cpu", runs=runs), TorchModel):
         raise JobError(f"{model.name} generates text. Use its tokenizer, or `coterie.generate`.")
     found = DataSource.of(Path(data))

@@ -62,6 +62,8 @@ class PoolInviter(Inviter):
     def _grant_to_paired(self, pairing: StoredPairing, request: Request) -> Grant:
         """Hear a machine of another version, and let it finish the work that it has."""
         grant = self.grant(pairing, request)
+        if request.devices and all(each.run_id or each.held for each in request.devices):
+            self.store.mark_busy(pairing)
         is_working = any(each.run_id for each in request.devices)
         return (
             grant if is_working or not self._version_refusal(request) else Grant(refusal="version")

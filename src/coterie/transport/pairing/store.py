@@ -6,6 +6,7 @@ import hashlib
 import json
 import os
 import secrets
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -25,6 +26,7 @@ from coterie.transport.pairing.exchange import Hex, Identity
 from coterie.transport.pairing.tls import PinnedKeys
 
 MAX_REDEEMED = 50
+BUSY_S = 10.0  # A machine reports to its pool about once a second.
 Role = Literal["owner", "agent"]  # of the other machine
 
 
@@ -128,6 +130,22 @@ class PairingStore:
                 if not lock(file.fileno(), is_shared=True):
                     ports.append(int(path.stem.rpartition("-")[2]))
         return ports
+
+    def mark_busy(self, pairing: StoredPairing) -> None:
+        """Record that a machine has just told the pool that it has no free device."""
+        with suppress(OSError):
+            (self.folder / f"{pairing.id}.busy").touch(mode=0o600)
+
+    def idle_agents(self) -> list[StoredPairing]:
+        """Return the machines that neither the pool nor a run is using. They may be offline."""
+        if self.inviting_ports():  # Every machine without other work joins such a run.
+            return []
+        return [each for each in self.pairings("agent") if not self._is_busy(each)]
+
+    def _is_busy(self, pairing: StoredPairing) -> bool:
+        with suppress(OSError):
+            return time.time() < (self.folder / f"{pairing.id}.busy").stat().st_mtime + BUSY_S
+        return False
 
     def _by_path(self) -> dict[Path, StoredPairing]:
         found = {}
