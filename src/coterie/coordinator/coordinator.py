@@ -19,6 +19,7 @@ from coterie.coordinator.failure_watch import FailureWatch
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.main_process import summary_notes
 from coterie.coordinator.message_handlers import handle_message
+from coterie.coordinator.rounds.cut_blocks import hold_rounds
 from coterie.coordinator.rounds.fill_queues import fill_queues
 from coterie.coordinator.rounds.receive_files import advance_uploads
 from coterie.coordinator.rounds.regroup import replace_server
@@ -152,6 +153,10 @@ class Coordinator(BaseCoordinator[Run]):
             self._handle_server_loss(reason)
         run.lose_agent(name, reason)
         self._advance()
+
+    def stop(self, reason: str) -> None:
+        super().stop(reason)
+        hold_rounds(self.run)
 
     def tick(self, now_s: float) -> None:
         """Check for failures, log progress, and do whatever else is due."""

@@ -16,6 +16,7 @@ from coterie.config.hidden_secrets import hide_url_secrets
 from coterie.coordinator.decisions.script_steps import may_leave_timed
 from coterie.coordinator.decisions.script_strategies import has_own_loop
 from coterie.coordinator.main_process import release_output, resting_agents
+from coterie.coordinator.rounds.cut_blocks import note_held_rounds
 from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.rounds.local_steps import (
     LAST_STEP_KEY,
@@ -46,6 +47,7 @@ ScriptMessage = (
     | messages.EpochOrder
     | messages.StepLoss
     | messages.RestartNeeded
+    | messages.RoundsHeld
     | messages.ChangedVariables
     | messages.MovePrepared
     | messages.BatchDivision
@@ -77,6 +79,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _compare_order(run, name, message)
         case messages.RestartNeeded() if run.speaks_for_all(name):
             restart_scripts(run, printable(message.reason))
+        case messages.RoundsHeld():
+            note_held_rounds(run, name, message)
         case messages.ChangedVariables():
             run.progress.changed_variables[name] = set(message.names)
         case messages.MovePrepared():

@@ -89,6 +89,7 @@ class Worker(GroupMember):
 
     profile_steps: Callable[..., effects.EffectGenerator[StepProfile]] = staticmethod(probe_steps)
     prepare_move: Callable[[PrepareMove], MovePrepared]  # A script's agent sets it.
+    may_begin_round: Callable[[Block, int], bool] | None = None  # see `RoundGate`
     barrier = 0, False  # the position at which the scripts last met under timed rounds
 
     def run_loop(self) -> effects.EffectGenerator[str]:
@@ -300,6 +301,8 @@ class Worker(GroupMember):
             is_done = round_number <= max(self.committed_round, self.held_round)
             if is_done or self._is_outdated(block, round_number):
                 continue
+            if self.may_begin_round and not self.may_begin_round(block, round_number):
+                break
             self.close_queue()  # A restarted coordinator does not know it.
             self.adopt_strategy(block.strategy)
             self.trust = block.trust

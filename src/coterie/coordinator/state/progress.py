@@ -37,6 +37,15 @@ MAX_KEPT_BREAKS = 8  # only those between two rounds can overlap a recovery
 
 
 @dataclass
+class BlockCut:
+    """A request to end the issued blocks early, with the agents' replies."""
+
+    group_version: int
+    last_issued_round: int
+    begun_rounds: dict[str, int] = field(default_factory=dict)  # by agent
+
+
+@dataclass
 class MainRole:
     """Where a script's main process has moved for speed, and when it may move again."""
 
@@ -93,6 +102,7 @@ class TrainingProgress:
         self.busy_until_s = 0.0  # the expected end of the issued rounds, if agents keep samples
         self.epoch_orders: dict[int, tuple[str, int]] = {}  # the first agent and its checksum
         self.edits_gradients = False  # whether a loop changes computed gradients
+        self.block_cut: BlockCut | None = None  # once a script's run has been interrupted
         self.awaited_scripts: set[str] = set()  # members whose loops may start another epoch
         # Remote agents whose scripts have ended before the others.
         self.ended_guests: set[str] = set()

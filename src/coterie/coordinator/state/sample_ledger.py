@@ -361,6 +361,12 @@ class SampleLedger:
                 del self.issued[later]
         self.next_round = max(self.issued, default=number) + 1
 
+    def cancel_after(self, number: int) -> None:
+        """Free the samples of the rounds after `number`, which no agent has begun."""
+        for later in sorted(n for n in self.issued if n > number):
+            self._release(self.issued.pop(later), keep=())
+        self.next_round = number + 1
+
     def commit_up_to(self, number: int) -> None:
         """Commit and finalise all rounds up to `number`, whether reported or not."""
         for each in sorted(n for n in self.issued if n <= number):

@@ -36,6 +36,7 @@ from coterie.agents.runtime.raised_error import (
     describe_raised,
     errors_on_screen,
 )
+from coterie.agents.runtime.round_gate import RoundGate
 from coterie.agents.separate.agent import SeparateAgent
 from coterie.agents.separate.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
 from coterie.agents.shared_data import Execute, data_access
@@ -353,6 +354,9 @@ def _run_job(
             watch = partial(joined.folder.watch_script, is_resumed=bool(files), name=hello.name)
             context = replace(context, watch_files=watch, note_progress=client.note_progress)
             context = replace(context, terminate=partial(terminate_script, client))
+            gate = RoundGate(client.send, client.intercept)
+            client.intercept = gate.intercept
+            context = replace(context, may_begin_round=gate.may_begin)
             if key := joined.welcome.sample_key:
                 context = replace(context, sample_key=SampleKey(*key))
             if joined.welcome.may_retry:

@@ -86,6 +86,7 @@ from coterie.training.user_loop import CountRound
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import (
     BatchDivision,
+    Block,
     DataWarning,
     EpochOrder,
     Hello,
@@ -149,6 +150,7 @@ class ScriptContext:
     # See `AgentFolder.watch_script`.
     watch_files: Callable[[Callable[[], bool]], Callable[[], list[str]]] = lambda is_main: list
     sample_key: SampleKey = field(default_factory=SampleKey.generate)
+    may_begin_round: Callable[[Block, int], bool] | None = None  # see `RoundGate`
 
 
 class GroupAgent(ScriptAgent):
@@ -759,6 +761,7 @@ class GroupAgent(ScriptAgent):
         self._carry_state(worker)
         self._guard_weights(worker)
         worker.prepare_move = self._prepare_move
+        worker.may_begin_round = context.may_begin_round
         learner.warm_up([0])
         stated = {"max_steps": self.max_steps, "division": loop.first_division}
         ready = learner.ready().model_copy(update={"script_steps": self.script_steps})

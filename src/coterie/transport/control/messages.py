@@ -605,6 +605,28 @@ class FinishSync(WireMessage):
     group_version: int
 
 
+class HoldRounds(WireMessage):
+    """Asks a script's agent to begin no further round until `EndBlocks` arrives."""
+
+    kind: Literal["hold-rounds"] = "hold-rounds"
+    group_version: int
+
+
+class RoundsHeld(WireMessage):
+    """The response to `HoldRounds`."""
+
+    kind: Literal["rounds-held"] = "rounds-held"
+    group_version: int
+    last_round: Count  # that the agent has begun
+
+
+class EndBlocks(WireMessage):
+    """Cancels the rounds after `last_round` in all blocks that were sent before this message."""
+
+    kind: Literal["end-blocks"] = "end-blocks"
+    last_round: Count
+
+
 class Realign(WireMessage):
     """Asks agents to copy tensors that have drifted apart by rounding from `source`."""
 
@@ -800,7 +822,7 @@ AgentMessage = Annotated[
     Hello | TaskReady | JobRefused | Heartbeat | StepProfile | HostReachability | LinkMeasurements
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
-    | WeightsUsed
+    | WeightsUsed | RoundsHeld
     | RestartNeeded | ChangedVariables | StepLoss | MovePrepared | ScriptBarriers
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
     | FileOffer | CodeRaised | EpochOrder | BatchDivision | ChunksHeld,
@@ -810,7 +832,7 @@ CoordinatorMessage = Annotated[
     Welcome | WhoAreYou | ProbeSteps | EndProbe | ProbeHosts | Membership | ProbeLink | Block
     | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat | Dismissal
     | PieceRequest | OfferClosed | OfferWeights | SharedValue | SetAside | Introduction
-    | DeliverSigterm | Realign | PrepareMove,
+    | DeliverSigterm | Realign | PrepareMove | HoldRounds | EndBlocks,
     _BY_KIND,
 ]  # fmt: skip
 
