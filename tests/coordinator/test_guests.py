@@ -42,6 +42,7 @@ def test_a_guest_that_cannot_build_the_task_leaves_alone(run: Any) -> None:
     run.send_hello(GUEST)
     run.send(GUEST, messages.JobRefused(reason="expected a module shop, found none"))
     assert_sent_away(run, "found none")
+    assert run.events_of("offence")[0]["reason"] == "expected a module shop, found none"
     run.kill(GUEST)
     run.connect(GUEST)  # after its owner has copied the module
     run.run_to_end()

@@ -19,6 +19,7 @@ from coterie.launch.processes.agent_process import (
     _build_learner,
     _check_byte_order,
     _code_folder,
+    _print_reason,
 )
 from coterie.tasks.building.references import import_module
 from coterie.training.job_setup import setup_from_job
@@ -162,3 +163,10 @@ def test_agents_split_the_data_of_a_job_alike_without_a_seed(tmp_path: Path) -> 
         torch.manual_seed(seed)  # as a new process does
         indices.append(_build_learner(made).task.train.indices)
     assert indices[0] == indices[1]
+
+
+def test_an_agent_says_in_words_which_limit_has_ended_the_run(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    _print_reason("epochs 2 reached 2")
+    assert capsys.readouterr().out == "the run has reached 2 epochs\n"

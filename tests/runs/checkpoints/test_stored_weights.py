@@ -7,6 +7,7 @@ import pytest
 from coterie.errors import CheckpointError
 from coterie.runs.checkpoints.checkpoint import save
 from coterie.runs.checkpoints.stored_weights import find_weights, newest_version
+from coterie.runs.folder.run_lock import exclusive_use
 
 
 def test_the_newest_good_ones_without_best(tmp_path):
@@ -25,5 +26,7 @@ def test_the_newest_good_ones_without_best(tmp_path):
 
 def test_none(tmp_path):
     assert newest_version(tmp_path) == ""
-    with pytest.raises(CheckpointError, match="Wait for its first checkpoint"):
+    with exclusive_use(tmp_path), pytest.raises(CheckpointError, match="Wait for its first"):
+        find_weights(tmp_path)
+    with pytest.raises(CheckpointError, match="stopped before it saved any"):
         find_weights(tmp_path)

@@ -140,6 +140,7 @@ class BaseRun:
 
     def expel(self, name: str, reason: str) -> None:
         """Stop and evict an agent that has sent invalid messages."""
+        reason = reason.removeprefix(f"{name}: ")  # The event has its own field for the name.
         self.outbox.log(events.Offence(member=name, reason=reason))
         self.outbox.send(name, Stop(reason=reason, at_once=True))
         self.outbox.evicted.append(name)

@@ -78,7 +78,7 @@ from coterie.machine.network.addresses import address_towards, format_host_port
 from coterie.machine.processes.parent_process import ProcessWatchdog
 from coterie.runs.folder.delivery import is_checked
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
-from coterie.runs.log.event_text import printable
+from coterie.runs.log.event_text import describe_reason, printable
 from coterie.scripts.agent_folder import AgentFolder
 from coterie.scripts.ranks.agent import RankAgent, RankHosting
 from coterie.scripts.ranks.contract import RunAccess
@@ -448,7 +448,9 @@ def _make_worker(
 
 def _print_reason(reason: str) -> str:
     """Print the reason before anything is closed, since an agent may be killed once it leaves."""
-    print(printable(hide_secrets(reason)), flush=True)
+    if (text := describe_reason(reason)) != reason:
+        text = f"the run has {text}"
+    print(printable(hide_secrets(text)), flush=True)
     return reason
 
 

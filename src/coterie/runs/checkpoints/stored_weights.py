@@ -7,9 +7,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from coterie.errors import CheckpointError, JobError
+from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.checkpoints.best_weights import best_file, read_score
 from coterie.runs.checkpoints.checkpoint import run_checkpoints
 from coterie.runs.checkpoints.manifest import read_meta, shard_files, verify_files
+from coterie.runs.folder.run_lock import find_user
 
 BEST = "best"
 LATEST = "latest"
@@ -95,8 +97,16 @@ def find_weights(
         else:
             is_best = not damage and read_meta(folder)[1].get(DELIVERED)
             return found if is_best else replace(found, note=note)
-    raise damage or CheckpointError(
-        f"{run} has no weights. Wait for its first checkpoint, or name another run."
+    raise damage or CheckpointError(_describe_missing_weights(run))
+
+
+def _describe_missing_weights(run: Path) -> str:
+    """Say why a run has no weights, and what to do about it."""
+    if find_user(run) is not None:
+        return f"{run} has no weights yet. Wait for its first checkpoint, or name another run."
+    return (
+        f"{run} has no weights, because it stopped before it saved any. Train it again, or name "
+        f"another run. To see why it stopped, use: {shell_words('coterie', 'logs', run)}"
     )
 
 

@@ -336,7 +336,11 @@ def describe_stop(stopped: Event) -> str:
     >>> describe_stop({"reason": "accuracy 0.95 reached 0.9"})
     'reached accuracy 0.9'
     """
-    reason = text_of(stopped, "reason")
+    return describe_reason(text_of(stopped, "reason"))
+
+
+def describe_reason(reason: str) -> str:
+    """Rephrase the stored form of a limit that was reached. Other reasons stay as they are."""
     limit = re.fullmatch(r"(\S+) \S+ reached (-?\d+(?:\.\d+)?(?:e[-+]\d+)?)", reason)
     return f"reached {_format_limit(limit[1], float(limit[2]))}" if limit else reason
 
