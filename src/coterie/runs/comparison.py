@@ -18,7 +18,7 @@ from coterie.runs.log.event_text import aligned, printable
 
 CONFIDENCE = 0.95
 MIN_CHANGED = 6  # Even if fewer records all improve, chance does that in more than 5% of the cases.
-LOWER_IS_BETTER = (TEST_LOSS,)
+LOWER_IS_BETTER = (TEST_LOSS, "mse")
 
 Values = Sequence[float | None]  # None for a record without a score
 
@@ -156,6 +156,12 @@ class Comparison:
                 columns.append(["difference", *(str(each or "-") for each in found)])
         cells = (aligned([*map(printable, column)]) for column in columns)
         return ["  ".join(row).rstrip() for row in zip(*cells, strict=True)]
+
+    def ranked(self) -> list[str]:
+        """Return the models from the best to the worst."""
+        metric = self.metrics[0]
+        sign = 1 if metric in LOWER_IS_BETTER else -1
+        return sorted(self.models, key=lambda name: sign * (self.means(name)[metric] or 0.0))
 
     def verdict(self, earlier: str, later: str) -> str:
         """Return `better`, `worse`, `same` or `unclear` for the later model."""

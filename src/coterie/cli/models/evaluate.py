@@ -15,6 +15,7 @@ from coterie.cli.models.batch_options import BatchOptions
 from coterie.cli.option_groups import MAX_NEW_TOKENS_FLAGS, expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
+    EVENTS_FILE,
     AsJson,
     RunName,
     RunsFolder,
@@ -126,8 +127,8 @@ def evaluate(
         typer.Argument(
             metavar="[MODEL]... [FILE]...",
             help="A labelled table, a folder with a subfolder of images for each class, or a file "
-            "of conversations. Leave it out for a reinforcement learning run. Further language "
-            "models come before the files.",
+            "of conversations. Leave it out for a reinforcement learning run. Further models "
+            "come before the files.",
         ),
     ] = None,
     *,
@@ -139,7 +140,8 @@ def evaluate(
 
     A classifier gets its accuracy, the precision and recall of each class, and the AUC if there are
     two classes. A regression model gets R², RMSE and MAE. Both are compared with a constant
-    prediction.
+    prediction. Several models are listed from the best to the worst by accuracy or MSE, and the
+    lead of the best one is shown with its 95% confidence interval.
 
     A language model gets the metrics of its run's objective, or else its loss and perplexity.
     Several language models are scored by the objective of the last run among them, and each
@@ -149,6 +151,7 @@ def evaluate(
     `return`, `spread`, `length` and `success`, which is null if the environment does not report it.
 
         coterie evaluate people new.csv
+        coterie evaluate runs/people runs/people-2 new.csv
         coterie evaluate models/base sums new.jsonl --reward number --out responses.jsonl
         coterie evaluate cartpole --episodes 100 --render pole.gif
     """
@@ -178,7 +181,36 @@ def _is_model(path: Path, runs: Path) -> bool:
     return names_run(name, runs) or (is_hub_name(name) and path.suffix not in RECORD_SUFFIXES)
 
 
-def _score_models(
+def _further_models(paths: Sequence[Path], runs: Path) -> list[str]:
+    """Return the names of the models that precede the data."""
+    from coterie.serving.loading.source import Source
+
+    last = paths[-1]
+    is_model_folder = (last / EVENTS_FILE).is_file() or Source(last, last.name).is_huggingface
+    if last.is_dir() and not is_model_folder:  # A job is named after its folder of images.
+        paths = paths[:-1]
+    return [each.as_posix() for each in takewhile(partial(_is_model, runs=runs), paths)]
+
+
+def _find_models(names: Sequence[str], first: Source, runs: Path) -> dict[str, Source]:
+    """Find the models to compare, and refuse two names for one of them."""
+    from coterie.serving.loading.source import Source
+
+    sources = {names[0]: first}
+    for name in names[1:]:
+        found = Source.find(name, runs)
+        for other, source in sources.items():
+            if (source.path.resolve(), source.learner) == (found.path.resolve(), found.learner):
+                job = min(other, name, key=len)
+                remedy = "Remove one of the names."
+                if (runs / job).is_dir() and not (runs / job).samefile(found.path):
+                    remedy = f"{job} means the job's newest run. For its first, pass {runs / job}."
+                raise JobError(f"{other} and {name} both mean {found.path}. {remedy}")
+        sources[name] = found
+    return sources
+
+
+def _score_language_models(
     sources: dict[str, Source], files: list[Path], options: EvaluateOptions
 ) -> Report:
     from coterie.data.files.sources import DataSource
@@ -209,20 +241,21 @@ def _score_models(
 def needs_one_machine(
     source: Source, paths: Sequence[Path], options: EvaluateOptions, runs: Path
 ) -> bool:
-    """Check whether language models are compared, or are scored by more than their plain loss."""
+    """Check whether models are compared, or a language model is scored by more than its loss."""
     from coterie.config.language_model import LanguageModelSpec
 
     has_objective = isinstance(source.spec, LanguageModelSpec) and source.spec.objective
     has_options = any(getattr(options, name) for name in LANGUAGE_OPTIONS)
-    return bool(has_objective or has_options or _is_model(paths[0], runs))
+    return bool(has_objective or has_options or _further_models(paths, runs))
 
 
 def _score_file(run: str, paths: list[Path], options: EvaluateOptions, runs: Path) -> Report:
     from coterie.launch.evaluation.labelled import evaluate_labelled
+    from coterie.launch.evaluation.several_models import are_language_models, compare_labelled
     from coterie.machine.compute.devices import announce_device
     from coterie.serving.loading.source import Source
 
-    others = [each.as_posix() for each in takewhile(partial(_is_model, runs=runs), paths)]
+    others = _further_models(paths, runs)
     if not (files := paths[len(others) :]):
         raise JobError(f"{others[-1]} is a model. Name a file of records after the models.")
     if len({run, *others}) <= len(others):
@@ -233,8 +266,11 @@ def _score_file(run: str, paths: list[Path], options: EvaluateOptions, runs: Pat
         options.reject(
             ("agents", "invite", "listen", "engine"), "to one model's labels or plain loss"
         )
-        sources = {run: source, **{name: Source.find(name, runs) for name in others}}
-        return _score_models(sources, files, options)
+        sources = _find_models([run, *others], source, runs)
+        has_options = any(getattr(options, name) for name in LANGUAGE_OPTIONS)
+        if has_options or are_language_models(sources, options):
+            return _score_language_models(sources, files, options)
+        return compare_labelled(sources, files, options.label, options, runs)
     return evaluate_labelled(source, files, options.label, options, runs)
 
 

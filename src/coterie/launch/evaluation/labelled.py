@@ -22,6 +22,7 @@ from coterie.serving.loading.load import load_trained
 from coterie.serving.loading.source import Source
 from coterie.serving.models.model import Arrays
 from coterie.serving.outputs.evaluate_file import evaluate_file
+from coterie.serving.outputs.scores import Scores
 from coterie.serving.outputs.text_formats import replacing
 
 
@@ -29,6 +30,20 @@ def evaluate_labelled(
     source: Source, files: Sequence[Path], label: str, settings: BatchSettings, runs: Path
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the model's scores as JSON data and as lines."""
+    version, scores = score_labelled(source, files, label, settings, runs)
+    found = {"model": source.name, "version": version, **scores.metrics, **scores.counts}
+    if scores.classes:
+        found["classes"] = {name: asdict(each) for name, each in scores.classes.items()}
+    if settings.log_to:
+        with replacing(settings.log_to / SCORES_FILE) as file:
+            file.write(json.dumps(found, indent=2).encode())
+    return found, scores.describe()
+
+
+def score_labelled(
+    source: Source, files: Sequence[Path], label: str, settings: BatchSettings, runs: Path
+) -> tuple[str, Scores]:
+    """Return the version of the model's weights, and their scores."""
     device = "cpu" if settings.uses_agents else settings.device or None
     trained = load_trained(source, settings.step, device=device, model=settings.model or None)
     names = [label, *(trained.signature.columns if trained.signature else ())]
@@ -52,10 +67,4 @@ def evaluate_labelled(
             return outputs if output else outputs.astype(np.float64).reshape(len(places), -1)
 
     scores = evaluate_file(trained, data, label, settings.use_keys, predict, settings.uses_agents)
-    found = {"model": source.name, "version": trained.version, **scores.metrics, **scores.counts}
-    if scores.classes:
-        found["classes"] = {name: asdict(each) for name, each in scores.classes.items()}
-    if settings.log_to:
-        with replacing(settings.log_to / SCORES_FILE) as file:
-            file.write(json.dumps(found, indent=2).encode())
-    return found, scores.describe()
+    return trained.version, scores

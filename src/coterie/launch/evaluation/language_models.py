@@ -206,8 +206,8 @@ def _open(
     warn_if_trained_on(trained, data)
     if (model := describe_language_model(trained, settings.use_keys)) is None:
         raise JobError(
-            f"{source.name} is not a causal language model. Evaluate it alone, and without the "
-            "options for language models."
+            f"{source.name} is not a causal language model. Evaluate it apart from language "
+            "models, and without their options."
         )
     if device_of(model.module).type == "cpu":  # Half precision is slow on most CPUs.
         model.module.float()

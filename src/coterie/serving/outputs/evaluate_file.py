@@ -163,7 +163,8 @@ def warn_if_trained_on(trained: TrainedModel, path: Path | DataSource) -> None:
         train = str(Path(spec.train, spec.annotations))
     own = DataSource.of(train if isinstance(train, str | list) else [], trained.source.root)
     if DataSource.of(path).overlaps(own):
-        warn(path, ["The model was trained on this data, so it will score worse on new data."])
+        model = f"The model {trained.source.name}"
+        warn(path, [f"{model} was trained on this data, so it will score worse on new data."])
 
 
 def _evaluate_conversations(

@@ -52,6 +52,16 @@ class Scores:
     metrics: Mapping[str, float]
     counts: Mapping[str, int]  # of samples, and for a language model also of tokens
     classes: Mapping[str, ClassScores] = field(default_factory=dict)
+    by_sample: Mapping[str, Sequence[float]] = field(default_factory=dict)  # decides comparisons
+    labels: Sequence[str] | Sequence[float] = ()  # of the samples, or else their column's name
+
+    def has_labels_of(self, other: Scores) -> bool:
+        """Return whether both models were scored on the same labels of the same samples."""
+        if self.counts != other.counts or len(self.labels) != len(other.labels):
+            return False
+        if any(isinstance(each.labels[0], str) for each in (self, other) if each.labels):
+            return self.labels == other.labels
+        return bool(np.allclose(self.labels, other.labels, rtol=1e-4))  # Some read float32.
 
     def describe(self) -> list[str]:
         """Return the lines of a report. Of many classes, it lists those with the lowest recall."""
@@ -111,7 +121,9 @@ def classification_scores(
             occurring, precisions, recalls, counts, strict=True
         )
     }
-    return Scores(metrics, {"samples": len(labels_S)}, by_class)
+    by_sample = {"accuracy": (predicted_S == labels_S).astype(float).tolist()}
+    labels = [classes[number] for number in labels_S]
+    return Scores(metrics, {"samples": len(labels_S)}, by_class, by_sample, labels)
 
 
 def _or_none(value: float) -> float | None:
@@ -126,6 +138,10 @@ def regression_scores(outputs_S: NDArray[Any], labels_S: NDArray[Any]) -> Scores
     """
     metrics = {"r2": r2(outputs_S, labels_S)} if np.ptp(labels_S) else {}
     metrics["rmse"] = rmse(outputs_S, labels_S)
-    metrics["mae"] = float(np.abs(outputs_S.astype(np.float64) - labels_S).mean())
+    errors_S = np.abs(outputs_S.astype(np.float64) - labels_S)
+    metrics["mae"] = float(errors_S.mean())
     metrics[TRIVIAL_RMSE] = trivial_rmse(labels_S)
-    return Scores(metrics, {"samples": len(labels_S)})
+    by_sample = {"mse": np.square(errors_S).tolist()}
+    return Scores(
+        metrics, {"samples": len(labels_S)}, by_sample=by_sample, labels=labels_S.tolist()
+    )

@@ -54,7 +54,8 @@ class TaskEvaluation:
             Detection: self._objects,
         }
         metrics = methods.get(type(getattr(self.model, "hub_task", None)), self._texts)()
-        return Scores({n: float(v) for n, v in metrics.items()}, {"samples": len(self._inputs)})
+        values = {name: float(value) for name, value in metrics.items()}
+        return Scores(values, {"samples": len(self._inputs)}, labels=[self.label])
 
     def _compare(self, columns: Sequence[str], output: str, parse: Callable[..., Any]) -> Any:
         """Return all labels and outputs. `parse` turns a folder and cells into input and label."""
