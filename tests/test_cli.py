@@ -924,7 +924,8 @@ class TestExplain:
         write_run(runs / "first", DECISION)
         by_name = coterie("explain", "first", "--runs", runs)
         assert by_name.exit_code == 0
-        assert by_name.stdout.startswith("Decision 1: first plan.\n")
+        assert by_name.stdout.startswith("The command took 1.0 s.")
+        assert "\n\nDecision 1: first plan.\n" in by_name.stdout
         assert by_name.stdout == coterie("explain", runs / "first").stdout
 
     def test_as_json(self, runs: Path) -> None:

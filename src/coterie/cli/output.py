@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import math
+import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -162,6 +164,11 @@ def _write_json(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:
         print(*map(printable_lines, lines), sep="\n", file=sys.stderr, flush=True)
     else:
         print(json.dumps(value))
+
+
+def terminal_width() -> float:
+    """Return the width of the terminal, which is unlimited if the output goes elsewhere."""
+    return shutil.get_terminal_size().columns if sys.stdout.isatty() else math.inf
 
 
 def find_run(run: str, runs: Path) -> Path:

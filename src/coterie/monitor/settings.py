@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -15,13 +16,20 @@ from coterie.config.job import parse_job, read_job_values
 from coterie.errors import JobError
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_log import follow
-from coterie.runs.log.event_text import mapping_of, texts_of
+from coterie.runs.log.event_text import BLANK, mapping_of, printable, texts_of
 
 Settings = dict[str, str | float]
 
 OPTION = re.compile(r"--?([A-Za-z][\w.-]*)(?:=(.*))?", re.DOTALL)
-# These keys do not affect training.
-NOT_COMPARED = frozenset({"name", "root", "job_files", "listen", "track"})
+# These keys affect neither what is learned nor how fast, or a run's data and parent show them.
+NOT_COMPARED = re.compile(
+    r"name|root|job_files|listen|track|keys_folder|start_from|share_data|backup_on"
+    r"|agents\.(remote|ship|key_minutes|in_pool|join_timeout_s)|script\.(order|launcher)"
+    r"|task\.(label_mean|label_std|template_date|columns\.\d+\..+)"
+)
+COLUMN_NAME = re.compile(r"task\.columns\.(\d+)\.name")
+# Settings are listed in this order of their first parts, and all others follow.
+KEY_ORDER = ("script", "optimizer", "batch", "until", "seed", "scheduler", "task")
 
 
 def read_settings(folder: Path) -> Settings:
@@ -78,11 +86,56 @@ def _options(args: Sequence[str]) -> dict[str, str | bool]:
     return found
 
 
-def differing(settings: Sequence[Settings]) -> list[str]:
-    """Return the keys whose values differ among the runs.
+def compared(settings: Settings) -> Settings:
+    """Return the settings in which runs are compared.
+
+    Of a table's columns, only the types count, because the other keys are fitted to the data.
+
+    >>> compared({"name": "a", "task.columns.0.name": "age", "task.columns.0.type": "number"})
+    {'task.columns.age': 'number'}
+    """
+    kept = {key: value for key, value in settings.items() if not NOT_COMPARED.fullmatch(key)}
+    for key, name in settings.items():
+        if column := COLUMN_NAME.fullmatch(key):
+            kept[f"task.columns.{name}"] = settings.get(f"task.columns.{column[1]}.type", "")
+    return kept
+
+
+def differing(settings: Sequence[Settings], changed: Collection[str] = ()) -> list[str]:
+    """Return the keys of `compared` whose values differ among the runs, or are in `changed`.
 
     >>> differing([{"name": "a", "batch": 8, "seed": 0}, {"name": "b", "batch": 16, "seed": 0}])
     ['batch']
     """
-    keys = dict.fromkeys(key for each in settings for key in each if key not in NOT_COMPARED)
-    return [key for key in keys if len({each.get(key) for each in settings}) > 1]
+    runs = [compared(each) for each in settings]
+    keys = dict.fromkeys(key for each in runs for key in each)
+    found = [key for key in keys if key in changed or len({each.get(key) for each in runs}) > 1]
+    places = {part: place for place, part in enumerate(KEY_ORDER)}
+    return sorted(found, key=lambda key: places.get(key.partition(".")[0], len(places)))
+
+
+def short_names(keys: Sequence[str]) -> dict[str, str]:
+    """Leave out the usual beginnings of keys, unless two keys would then look the same.
+
+    >>> [*short_names(["optimizer.with.lr", "until.epochs", "seed", "script.args.seed"]).values()]
+    ['lr', 'epochs', 'seed', 'script.args.seed']
+    """
+    usual = re.compile(r"^(optimizer\.with|script\.args(?!\.\d)|until|task)\.")
+    names = {key: usual.sub("", key).replace(".with.", ".") for key in keys}
+    counts = Counter(names.values())
+    return {key: name if counts[name] == 1 else key for key, name in names.items()}
+
+
+def setting_text(key: str, value: object) -> str:
+    """Format a value as in a job file, and hide it if it is a secret.
+
+    >>> [setting_text("a", value) for value in (3.0, True, None)], setting_text("api_key", "x")
+    (['3', 'true', '–'], '***')
+    """
+    if value is None:
+        return BLANK
+    if is_secret_key(key):
+        return HIDDEN
+    if isinstance(value, int | float):
+        return str(value).lower().removesuffix(".0")
+    return printable(hide_secrets(str(value)))

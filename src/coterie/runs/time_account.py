@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from coterie.runs.log.event_text import MAX_LISTED, aligned, format_duration, printable
+from coterie.runs.log.event_text import MAX_LISTED, aligned, printable
 from coterie.runs.log.events import Summary
 from coterie.world import Device
 
@@ -74,7 +74,8 @@ class TimeAccount:
                 self._exchanges_s[key][name] = event["exchange_s"]
                 self._worked_s = self._now_s
             case "scores":
-                for each in (name, *event.get("helpers", ())):
+                is_agent = name in self._sums or not self._sums  # All stages evaluate together.
+                for each in (name, *event.get("helpers", ())) if is_agent else [*self._sums]:
                     self._sums[each]["evaluation"] += event.get("seconds", 0.0)
                 self._evaluations.setdefault(event.get("epochs", 0), event)
                 self._last_evaluation = event
@@ -181,9 +182,7 @@ class TimeAccount:
         for part in PARTS:
             cells = [part, *(f"{accounts[name][part]:,.1f}" for name in names)]
             columns.append([cell.rjust(max(map(len, cells))) for cell in cells])
-        lines = [
-            f"The command took {format_duration(self.total_s)}. Each agent spent these seconds:"
-        ]
+        lines = ["Each agent spent these seconds:"]
         lines += ["  " + "  ".join(row) for row in zip(*columns, strict=True)]
         lines += ["  Pass --json to list the other agents."] * (len(names) < len(accounts))
         return lines if accounts else []

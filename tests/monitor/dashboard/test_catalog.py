@@ -33,10 +33,10 @@ def test_the_table_of_runs_follows_their_logs(tmp_path):
     catalog, scores = RunCatalog(runs=tmp_path), event("scores", metrics={"f1": None})
     folder = append(tmp_path / "a", *unequal_run(), scores)
     with exclusive_use(folder):
-        (row,) = catalog.table()
-    assert (row["state"], row["steps"], row["scores"]) == ("running", 10, {"f1": None})
+        (row,) = catalog.table()["rows"]
+    assert (row["State"], row["Best score"]) == ("running", "f1 NaN (last)")
     os.utime(append(folder, event("stopped", ok=True)) / "events.jsonl", (1, 1))
-    assert catalog.table()[0]["state"] == "done"
+    assert catalog.table()["rows"][0]["State"] == "done"
 
 
 def test_settings_hide_secrets_and_a_damaged_job_file_has_none(tmp_path):

@@ -126,6 +126,7 @@ def test_best_score_learning_rate_settings_and_runs_are_shown(page, url, tmp_pat
     see(page, "#summary", "F1NaNlatest evaluationBest f10.75at step 8")
     see(page, "figure:has-text('Learning rate')", "0.1")
     see(page, "#settings", "note<em>x</em>api_key***lr0.1")
+    see(page, "#runs [data-label='Settings that differ']", "lr=0.02")
     page.get_by_label("Compare <em>b").click()
     see(page, "#settings tbody", "lr0.10.02")
     see(page, "#runs [data-show]", "<em>b").click()

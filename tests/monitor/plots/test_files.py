@@ -43,7 +43,7 @@ def test_runs_are_compared_by_the_settings_that_differ(plot):
         {"optimizer.with.lr": v} for v in (0.1, 0.5)
     ]
     lines = plot("eye", "eye-2", "--out", "a.csv").stdout.splitlines()
-    assert lines[1].split() == ["optimizer.with.lr", "0.1", "0.5"]
+    assert [line.split()[-1] for line in lines[:3]] == ["DIFFER", "lr=0.1", "lr=0.5"]
 
 
 def test_a_result_is_drawn_with_others_by_step_and_by_time(results):

@@ -22,6 +22,7 @@ from coterie.cli.output import (
     complete_run,
     find_run,
     latest_run,
+    terminal_width,
 )
 from coterie.errors import EXIT_FAILED, JobError
 from coterie.launch.protect_inputs import check_outputs, recording_reads
@@ -32,13 +33,15 @@ def explain(
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Explain why a run chose its strategy and batch sizes.
+    """Explain where a run's time went, and why it chose its strategy and batch sizes.
 
-    For each plan, this shows the measurements, the alternatives, and how well the prediction held.
-    A table shows how each agent spent its time. For separate tasks, it lists the knowledge updates.
+    The first lines name the largest parts of the time, and what would shorten them. A table of each
+    agent's seconds follows. For each plan, the command then shows the measurements, the
+    alternatives, and how well the prediction held. For separate tasks, it lists the knowledge
+    updates.
     """
     with command_output(as_json) as write_output:
-        from coterie.monitor import agent_report, knowledge_report
+        from coterie.monitor import agent_report, knowledge_report, time_summary
         from coterie.planner import explain as decision_report
         from coterie.runs.log.event_log import FREQUENT_KINDS, StoredEvents
         from coterie.runs.time_account import UNREAD_KINDS, TimeAccount
@@ -65,8 +68,10 @@ def explain(
         account = TimeAccount(StoredEvents(folder / EVENTS_FILE, UNREAD_KINDS))
         if table := account.describe():
             report["time"] = {"total_s": account.total_s, "agents": account.by_agent()}
-            lines += ["", *table]
-        write_output(report, lines or ["This run has not made a plan yet."])
+        phases = StoredEvents(folder / EVENTS_FILE, time_summary.UNREAD_KINDS)
+        report["summary"] = summary = time_summary.summarize_time(account, phases)
+        sections = [summary, table, lines or ["This run has not made a plan yet."]]
+        write_output(report, [line for each in sections if each for line in ("", *each)][1:])
 
 
 def graph(
@@ -281,13 +286,15 @@ def plot(
 ) -> None:
     """Plot loss and metrics, and compare runs.
 
-    Curves are drawn by step and by time. The command also prints each run's last values and the
-    settings in which the runs differ.
+    Curves are drawn by step and by time. The command also prints the table of `coterie runs` for
+    these runs, and the last value of each curve.
 
         coterie plot digits digits-2 --out curve.svg
     """
     with command_output(as_json) as write_output:
         from coterie.monitor.plots import comparison, files
+        from coterie.monitor.run_table.facts import RunFacts
+        from coterie.monitor.run_table.table import RunTable
 
         files.check_suffix(out)
         folders = [find_run(name, runs) for name in names] if names else [latest_run(runs)]
@@ -295,9 +302,11 @@ def plot(
         found = comparison.read_runs(folders)
         files.write_curves(found, metric or (), out)
         shown = comparison.choose_curves(found, metric or ())
+        table = RunTable({n: RunFacts.read(f) for n, f in comparison.name_runs(folders).items()})
+        lines = [*table.lines(terminal_width()), "", *comparison.table_lines(found, shown)]
         write_output(
             {"path": str(out), "runs": comparison.as_dict(found, shown)},
-            [*comparison.table_lines(found, shown), f"Wrote {out}."],
+            [*lines, f"Wrote {out}."],
         )
 
 

@@ -1,8 +1,7 @@
-"""The `runs` command, which lists and deletes runs."""
+"""The `runs` command, which compares and deletes runs."""
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
@@ -18,10 +17,10 @@ from coterie.cli.output import (
     command_output,
     complete_run,
     runs_in,
+    terminal_width,
 )
 from coterie.errors import JobError
 from coterie.runs.folder.find_run import find_run, is_run
-from coterie.runs.log.shown_metrics import shown_metrics
 
 app = typer.Typer(cls=Group, invoke_without_command=True)
 
@@ -30,26 +29,26 @@ app = typer.Typer(cls=Group, invoke_without_command=True)
 def list_runs(
     context: typer.Context, runs: RunsFolder = DEFAULT_RUNS_FOLDER, as_json: AsJson = False
 ) -> None:
-    """List runs with their state, size and score, or delete them."""
+    """Compare runs in one table, or delete them.
+
+    The table shows each run's best score, duration, machines and parent, and the data and settings
+    in which it differs from the runs of similar jobs. Scores are ranked only among runs that have
+    the same held-out samples. `--json` lists the newest run first, with all settings that differ.
+    """
     if context.invoked_subcommand is not None:
         return
     with command_output(as_json) as write_output:
-        from coterie.runs.folder.overview import overview_of
-        from coterie.runs.log.event_text import format_number, padded
+        from coterie.monitor.run_table.facts import RunFacts
+        from coterie.monitor.run_table.table import RunTable
 
-        found = [overview_of(folder) for folder in runs_in(runs)]
-        lines = [
-            f"{padded(each.folder.name, 24)}  {each.state:<11}  {each.num_bytes / 1e6:>9,.1f} MB  "
-            f"{time.strftime('%Y-%m-%d %H:%M', time.localtime(each.changed_s))}  "
-            + ("best " if each.are_best else "")
-            + ", ".join(
-                f"{name} {format_number(value)}"
-                for name, value in shown_metrics(each.scores).items()
-            )
-            for each in found
-        ]
-        none = f"No runs in {runs}."
-        write_output({"runs": [each.as_dict() for each in found]}, lines or [none])
+        found = {}
+        for folder in runs_in(runs):
+            with suppress(FileNotFoundError):  # The run has just been deleted.
+                found[folder.name] = RunFacts.read(folder)
+        table = RunTable(found)
+        rows = {row.name: row.as_dict() for row in table.rows}
+        lines = table.lines(terminal_width()) if found else [f"No runs in {runs}."]
+        write_output({"runs": [rows[name] for name in found]}, lines)
 
 
 @app.command(cls=Command)

@@ -37,6 +37,7 @@ from coterie.launch.start.early_imports import fork_server_for, stop_fork_server
 from coterie.launch.start.script_mode import pin_script_mode
 from coterie.launch.start.starting_point import find_starting_point, parent_of, with_resumed_start
 from coterie.launch.start.stretched_schedule import with_stretched_schedule
+from coterie.launch.start.training_data import record_training_data
 from coterie.machine.compute.devices import announce_device, may_use_gpu, visible_gpus
 from coterie.machine.compute.memory_limit import limit_environment
 from coterie.machine.console.terminal import outliving_terminal
@@ -107,6 +108,7 @@ def launch(
         closing(TrackerProcesses(run_folder, job.track)) as trackers,
     ):
         keep_base_files(job, run_folder)
+        record_training_data(job, run_folder)
         if start is not None:
             from coterie.launch.start import first_weights
 

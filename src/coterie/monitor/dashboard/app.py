@@ -26,7 +26,7 @@ from starlette.routing import Route
 
 from coterie.errors import CoterieError
 from coterie.monitor.dashboard import metrics
-from coterie.monitor.dashboard.catalog import RunCatalog, WatchedRun
+from coterie.monitor.dashboard.catalog import RunCatalog, WatchedRun, differences
 from coterie.runs.folder.requests import REQUESTS, RunRequest, send_request
 
 PAGE_FOLDER = Path(__file__).with_name("page")
@@ -153,6 +153,7 @@ class Dashboard:
                 "runs": list(self._catalog.folders()),
                 "shown": [(name, _changes(before.get(name, {}), sent[name])) for name in names],
                 "table": None if table == old_table else table,
+                "differences": differences([*runs.values()]),
                 "is_last": is_last,
                 **({} if queue == old_queue else {"queue": queue}),
             }

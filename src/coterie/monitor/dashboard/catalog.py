@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -17,12 +18,12 @@ import orjson
 from coterie.errors import CoterieError
 from coterie.monitor.dashboard.index import IndexedLog
 from coterie.monitor.dashboard.view import run_state, sections
-from coterie.monitor.settings import read_settings
+from coterie.monitor.run_table.facts import RunFacts
+from coterie.monitor.run_table.table import RunTable
+from coterie.monitor.settings import Settings, compared, differing, read_settings, setting_text
 from coterie.runs.folder.find_run import EVENTS_FILE, runs_in
-from coterie.runs.folder.overview import overview_of
 from coterie.runs.folder.run_lock import find_user
-from coterie.runs.log.event_text import json_numbers, number_of, printable
-from coterie.runs.log.shown_metrics import shown_metrics
+from coterie.runs.log.event_text import printable
 
 MAX_TABLE_ROWS = 200  # The table of runs lists the newest ones.
 POOL_READ_S = 0.5  # for which a description of the pool is used again
@@ -50,7 +51,8 @@ class WatchedRun:
         self._revision = ""
         self._sections: dict[str, bytes] = {}
         self._start: object = ()  # The `run` event for which the settings were read.
-        self._settings = b"[]"
+        self.settings: Settings = {}
+        self._settings_json = b"[]"
 
     async def catch_up(self, limit_s: float = math.inf) -> bool:
         """Read new events for up to `limit_s`, and return whether all of them were read."""
@@ -73,35 +75,29 @@ class WatchedRun:
             self._sections = {name: orjson.dumps(part) for name, part in parts.items()}
             self._revision = self.log.revision
         if self._start != (start := self.log.digest.latest.get("run")):  # A resume may change them.
-            self._start, self._settings = start, orjson.dumps(_settings(self.log.folder))
+            self._start = start
+            self.settings = _read_settings(self.log.folder)
+            texts = [(printable(k), setting_text(k, v)) for k, v in self.settings.items()]
+            self._settings_json = orjson.dumps(texts)
         status = {"state": self.state, "read": self.log.fraction_read, "error": self.error}
-        return {"status": orjson.dumps(status), "settings": self._settings, **self._sections}
+        return {"status": orjson.dumps(status), "settings": self._settings_json, **self._sections}
 
 
-def _settings(folder: Path) -> list[tuple[str, str]]:
-    """Return the job's settings as text with secrets hidden, or none if the file is damaged."""
+def _read_settings(folder: Path) -> Settings:
+    """Return the job's settings with secrets hidden, or none if the file is damaged."""
     try:
-        settings = read_settings(folder)
+        return read_settings(folder)
     except (CoterieError, OSError):
-        return []
-    return [(printable(key), _setting_text(value)) for key, value in settings.items()]
+        return {}
 
 
-def _setting_text(value: str | float) -> str:
-    return printable(value) if isinstance(value, str) else str(value).lower().removesuffix(".0")
-
-
-def _table_row(folder: Path) -> dict[str, Any]:
-    overview = overview_of(folder)
-    return {
-        "state": overview.state,
-        "scores": json_numbers(
-            {printable(name): v for name, v in shown_metrics(overview.scores).items()}
-        ),
-        "are_best": overview.are_best,
-        "changed_s": overview.changed_s,
-        **{name: number_of(overview.progress, name) for name in ("steps", "loss", "per_s")},
-    }
+def differences(runs: Sequence[WatchedRun]) -> list[list[str]]:
+    """Return each setting in which the runs differ, followed by its value in each run."""
+    values = [compared(run.settings) for run in runs]
+    return [
+        [printable(key), *(setting_text(key, each.get(key)) for each in values)]
+        for key in differing([run.settings for run in runs])
+    ]
 
 
 class RunCatalog:
@@ -121,7 +117,8 @@ class RunCatalog:
         self._described_s = -math.inf
         self._num_compared = max(1, len(self._folders))
         self._watched: dict[Path, WatchedRun] = {}
-        self._rows: dict[Path, dict[str, Any]] = {}
+        self._facts: dict[Path, RunFacts] = {}
+        self._table_lock = threading.Lock()  # Each viewer asks for the table in its own thread.
 
     def add(self, folder: Path) -> None:
         """Add a run and show it first. This may be called from any thread."""
@@ -161,18 +158,24 @@ class RunCatalog:
         folders = dict.fromkeys(Path(job["folder"]).resolve() for job in described["jobs"])
         return [f for f in folders if f not in known and os.path.isfile(f / EVENTS_FILE)]
 
-    def table(self) -> list[dict[str, Any]]:
-        """Return a row for each run. Only the ends of running or changed logs are read."""
-        known = self._rows
-        rows = {}
-        for name, folder in islice(self.folders().items(), MAX_TABLE_ROWS):
-            with suppress(CoterieError, OSError):  # The run is damaged or was just deleted.
-                row, changed_s = known.get(folder), (folder / EVENTS_FILE).stat().st_mtime
-                if row is None or row["state"] == "running" or row["changed_s"] != changed_s:
-                    row = _table_row(folder)
-                rows[folder] = {**row, "name": name}
-        self._rows = rows
-        return list(rows.values())
+    def table(self) -> dict[str, Any]:
+        """Return the cells and the note of `coterie runs`. Only changed runs are read again."""
+        with self._table_lock:
+            folders = dict(islice(self.folders().items(), MAX_TABLE_ROWS))
+            runs = {}
+            for name, folder in folders.items():
+                with suppress(OSError):  # The run has just been deleted.
+                    runs[name] = self._current_facts(folder)
+            self._facts = {folders[name]: facts for name, facts in runs.items()}
+            table = RunTable(runs)
+            return {"rows": table.cells(), "note": table.note}
+
+    def _current_facts(self, folder: Path) -> RunFacts:
+        facts = self._facts.get(folder)
+        if facts is None or facts.overview.state == "running":
+            return RunFacts.read(folder, facts)
+        is_current = facts.overview.changed_s == (folder / EVENTS_FILE).stat().st_mtime
+        return facts if is_current else RunFacts.read(folder, facts)
 
     def first_names(self) -> list[str]:
         """Return the runs that a page opens with: all given runs, or else the newest."""

@@ -1,4 +1,4 @@
-"""Compares runs: selects their curves, and lists their last values and differing settings."""
+"""Selects the curves of runs, and lists their last values."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import IO, Any
 
 from coterie.errors import JobError
 from coterie.monitor.curves import Curves, Point
-from coterie.monitor.settings import Settings, differing, read_settings
+from coterie.monitor.settings import Settings, compared, differing, read_settings
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_log import follow
 from coterie.runs.log.event_text import (
@@ -46,17 +46,20 @@ class RunCurves:
         return max((points[-1] for points in self.points.values()), default=Point(0, 0.0, 0.0))
 
 
-def read_runs(folders: Sequence[Path]) -> list[RunCurves]:
-    """Read each run once. Runs are named by their paths if their folder names are not unique."""
+def name_runs(folders: Sequence[Path]) -> dict[str, Path]:
+    """Name each run once. Runs are named by their paths if their folder names are not unique."""
     paths = list(dict.fromkeys(folder.resolve() for folder in folders))
     are_names_unique = len({path.name for path in paths}) == len(paths)
+    return {printable(p.name if are_names_unique else os.path.relpath(p)): p for p in paths}
+
+
+def read_runs(folders: Sequence[Path]) -> list[RunCurves]:
+    """Read the curves and the settings of each run."""
     return [
         RunCurves(
-            printable(path.name if are_names_unique else os.path.relpath(path)),
-            Curves(follow(path / EVENTS_FILE, until=lambda: True)).points,
-            read_settings(path),
+            name, Curves(follow(path / EVENTS_FILE, until=lambda: True)).points, read_settings(path)
         )
-        for path in paths
+        for name, path in name_runs(folders).items()
     ]
 
 
@@ -114,19 +117,17 @@ def as_dict(runs: Sequence[RunCurves], names: Sequence[str]) -> dict[str, Any]:
             "steps": run.end.step,
             "elapsed_s": run.end.elapsed_s,
             "last": json_numbers({n: run.points[n][-1].value for n in names if n in run.points}),
-            "settings": {key: run.settings.get(key) for key in keys},
+            "settings": {key: compared(run.settings).get(key) for key in keys},
         }
         for run in runs
     }
 
 
 def table_lines(runs: Sequence[RunCurves], names: Sequence[str]) -> list[str]:
-    """Format the runs' progress, last values and differing settings, with one column per run."""
-    keys = differing([run.settings for run in runs])
-    columns = [["", *map(printable, keys), "steps", "time", *map(shown_name, names)]] + [
+    """Format the runs' progress and last values, with one column per run."""
+    columns = [["", "steps", "time", *map(shown_name, names)]] + [
         [
             run.name,
-            *(printable(run.settings.get(key, BLANK)) for key in keys),
             f"{run.end.step:,}",
             format_duration(run.end.elapsed_s),
             *(

@@ -18,8 +18,8 @@ from matplotlib.ticker import EngFormatter, MaxNLocator
 from coterie.errors import JobError
 from coterie.monitor.curves import Point
 from coterie.monitor.plots.comparison import RunCurves
-from coterie.monitor.settings import differing
-from coterie.runs.log.event_text import BLANK, printable
+from coterie.monitor.settings import compared, differing, setting_text, short_names
+from coterie.runs.log.event_text import printable
 from coterie.runs.log.shown_metrics import shown_name, shown_value
 
 MAX_CURVES = 16
@@ -133,14 +133,12 @@ def labels(runs: Sequence[RunCurves]) -> list[str]:
     """Label each run with its name and the settings in which it differs from the others.
 
     >>> labels([RunCurves("a", {}, {"optimizer.with.lr": 0.1}), RunCurves("b", {}, {})])
-    ['a   optimizer.lr=0.1', 'b   optimizer.lr=–']
+    ['a   lr=0.1', 'b   lr=–']
     """
-    keys = differing([run.settings for run in runs])
-    short = {key: key.replace(".with.", ".").removeprefix("script.args.") for key in keys}
-    texts = (
-        printable(
-            "   ".join([run.name, *(f"{short[k]}={run.settings.get(k, BLANK)}" for k in keys)])
-        )
-        for run in runs
-    )
+    names = short_names(differing([run.settings for run in runs]))
+    texts = []
+    for run in runs:
+        values = compared(run.settings)
+        pairs = (f"{name}={setting_text(key, values.get(key))}" for key, name in names.items())
+        texts.append(printable("   ".join([run.name, *pairs])))
     return [t if len(t) <= MAX_LABEL_CHARS else f"{t[:MAX_LABEL_CHARS]}…" for t in texts]

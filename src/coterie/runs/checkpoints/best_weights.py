@@ -33,6 +33,7 @@ from coterie.runs.log.event_log import FREQUENT_KINDS, StoredEvents
 BEST_FILE = "best.safetensors"
 _SCORE_KEY = "coterie.best"
 SCORING_FILE = "scoring.json"  # what the scores depend on, and since when
+TRAINING_DATA = "training_data"  # the key of that file with a digest of the training files
 _EARLIER = "-earlier"  # marks weights whose score is no longer comparable
 
 

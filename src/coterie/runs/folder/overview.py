@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +28,7 @@ TAIL_BYTES = 1 << 18  # how much of a log is searched for the end of the run
 
 @dataclass(frozen=True)
 class RunOverview:
-    """A row of `coterie runs`: a run's folder, size, state and metrics."""
+    """A run's folder, size, state and metrics."""
 
     folder: Path
     num_bytes: int
@@ -34,10 +36,9 @@ class RunOverview:
     state: str
     scores: Mapping[str, float]
     are_best: bool = False  # whether `scores` belong to the best weights or to the last evaluation
-    progress: Mapping[str, Any] = field(default_factory=dict)  # the last `progress` event
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the row as JSON values."""
+        """Return the overview as JSON values."""
         return {
             "name": self.folder.name,
             "folder": str(self.folder),
@@ -50,17 +51,23 @@ class RunOverview:
 
 
 def overview_of(folder: Path) -> RunOverview:
-    """Return the row of a run."""
+    """Read the overview of a run."""
     log = folder / EVENTS_FILE
     events = _last_events(log)
     best = {_score_name(path, s.metric): s.value for path, s in all_scores(folder).items()}
     scores = best or next(filter(None, map(run_metrics, reversed(events))), {})
-    num_bytes = sum(path.lstat().st_size for path in folder.rglob("*"))
+    num_bytes = _size_bytes(folder)
     state = _state(folder, events)
-    progress: dict[str, Any] = next(
-        (e for e in reversed(events) if e.get("kind") == "progress"), {}
-    )
-    return RunOverview(folder, num_bytes, log.stat().st_mtime, state, scores, bool(best), progress)
+    return RunOverview(folder, num_bytes, log.stat().st_mtime, state, scores, bool(best))
+
+
+def _size_bytes(folder: Path) -> int:
+    total = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with suppress(OSError):  # A running run removes its old checkpoints.
+                total += os.lstat(os.path.join(parent, name)).st_size
+    return total
 
 
 def _score_name(best_file: Path, metric: str) -> str:

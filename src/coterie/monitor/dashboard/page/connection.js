@@ -44,7 +44,7 @@ async function* serverEvents(response) {
   }
 }
 
-/** Yield how runs change: {link: "open", names, runs, table, pool}, and {link: "refused" | "closed" | "broken"}. */
+/** Yield how runs change: {link: "open", names, runs, table, differences, pool}, and {link: "refused" | "closed" | "broken"}. */
 export async function* follow(wanted, signal) {
   let isClosed = false;
   while (!signal.aborted) {
@@ -53,7 +53,7 @@ export async function* follow(wanted, signal) {
       if (!isClosed) yield { link: "refused" }; // after a close, another command may have taken the port
       return;
     }
-    let [runs, names, table, pool] = [[], null, [], null];
+    let [runs, names, table, pool] = [[], null, null, null];
     for await (const event of response?.ok ? serverEvents(response) : []) {
       runs = event.shown.map(([name, changes]) => ({ ...runs.find((run) => run.name === name), ...changes, name }));
       isClosed = event.is_last;
@@ -61,7 +61,7 @@ export async function* follow(wanted, signal) {
       if ("queue" in event) pool = event.queue;
       const hasNews = `${names}` !== `${event.runs.sort(byName)}` || event.table || "queue" in event || event.shown.some(([, changes]) => Object.keys(changes).length);
       [names, wanted] = [event.runs, runs.map((run) => run.name)];
-      if (hasNews && !signal.aborted) yield { link: "open", names, runs, table, pool };
+      if (hasNews && !signal.aborted) yield { link: "open", names, runs, table, differences: event.differences, pool };
     }
     if (!signal.aborted) yield { link: isClosed ? "closed" : "broken" };
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));

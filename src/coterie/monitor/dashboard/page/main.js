@@ -18,7 +18,8 @@ const drawServing = chartGrid($("#serving .charts"));
 const state = {
   link: "opening",
   names: [], // the names of all runs
-  table: [], // the rows of the table of runs
+  table: null, // the rows and the note of the table of runs
+  differences: [], // each setting that differs among the shown runs, followed by its values
   pool: null, // the queue and the devices of a pool
   jobError: "", // why the last change of a job was refused
   runs: [], // the run that is shown, followed by the runs that it is compared with
@@ -97,7 +98,7 @@ function drawSections(run) {
     decisions: sections.decisions(run, [...document.querySelectorAll("details[open]")].map((each) => each.dataset.key)),
     time: sections.time(run),
     events: sections.events(run),
-    settings: sections.settings(state.runs),
+    settings: sections.settings(state.runs, state.differences),
   };
   update($("#summary"), sections.summary(run));
   for (const [id, content] of Object.entries(contents)) {

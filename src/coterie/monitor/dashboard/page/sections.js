@@ -5,6 +5,10 @@ import { byName, bytes, counted, duration, finePercent, gain, number, percent, s
 
 const MANY_AGENTS = 12;
 const STRAGGLER_PERCENT = 25;
+const RUN_COLUMN_STYLES = {
+  "Best score": "text", Machines: "text", Data: "text", "Settings that differ": "text",
+  Size: "number muted optional", Updated: "number muted optional",
+};
 const ACTIVITY_COLOURS = {
   start: "--idle", training: "--c0", evaluation: "--c3", checkpoints: "--c5", recovery: "--bad",
   computing: "--c0", synchronising: "--c1", waiting: "--waiting",
@@ -20,7 +24,6 @@ export const summary = (run) => html("dl", { class: "tiles" }, run.summary.url ?
 
 const words = (name) => name.replaceAll("_", " ");
 const score = (value) => (value == null ? "NaN" : number(value)); // JSON has null for NaN
-const scores = (metrics) => Object.entries(metrics).map(([name, value]) => `${name} ${score(value)}`).join(", ");
 
 function trainingTiles(run) {
   const { fraction, step, epochs, loss, metrics, per_s, eta_s, elapsed_s, saved_step, end_reason, until } = run.summary;
@@ -43,37 +46,35 @@ function trainingTiles(run) {
   ];
 }
 
-export function runs(rows, shown) {
-  const action = ({ name }) => {
+/** Show the table of `coterie runs`, whose cells arrive as text by their headings. */
+export function runs({ rows, note }, shown) {
+  const action = ({ Run: name }) => {
     if (name === shown[0]) return small("shown");
     const [key, label] = shown.includes(name) ? ["data-remove", "Remove"] : ["data-compare", "Compare"];
     return html("button", { [key]: name, class: "link", "aria-label": `${label} ${name}` }, label);
   };
-  const date = (time_s) => new Date(1000 * time_s).toLocaleString([], { dateStyle: "medium", timeStyle: "short" });
-  return rows.length > 1 && table("Runs", rows, [
-    ["Run", "name", ({ name }) => html("button", { "data-show": name, class: "link" }, name)],
-    ["State", null, (row) => pill(row.state)],
-    ["Score", "text", (row) => scores(row.scores) && [scores(row.scores), " ", small(row.are_best ? "best" : "latest")]],
-    ["Loss", "number", (row) => number(row.loss)],
-    ["Steps", "number", (row) => number(row.steps)],
-    ["Samples/s", "number optional", (row) => number(row.per_s)],
-    ["Last event", "number muted optional", (row) => date(row.changed_s)],
-    ["Comparison", "number", action],
-  ], "cards");
+  if (rows.length < 2) return false;
+  const headings = Object.keys(rows[0]).filter((heading) => heading !== "Run" && heading !== "State");
+  return [
+    table("Runs", rows, [
+      ["Run", "name", ({ Run: name }) => html("button", { "data-show": name, class: "link" }, name)],
+      ["State", null, (row) => pill(row.State)],
+      ...headings.map((heading) => [heading, RUN_COLUMN_STYLES[heading] ?? "number", (row) => row[heading]]),
+      ["Comparison", "number", action],
+    ], "cards"),
+    note !== "" && legend(note),
+  ];
 }
 
 /** List the settings of one run. For several runs, list only the settings that differ. */
-export function settings(shown) {
+export function settings(shown, differences) {
   if (shown.length === 1) {
     const [{ settings: pairs }] = shown;
     return pairs.length > 0 && html("dl", { class: "pairs" }, pairs.map(([key, value]) => html("div", {}, html("dt", {}, key), html("dd", {}, value))));
   }
-  const values = shown.map((run) => new Map(run.settings));
-  const differs = (key) => new Set(values.map((each) => each.get(key))).size > 1;
-  const keys = [...new Set(values.flatMap((each) => [...each.keys()]))].filter(differs);
-  return keys.length > 0 && table("Settings that differ", keys, [
-    ["Settings that differ", "name", (key) => key],
-    ...shown.map((run, index) => [run.name, "text", (key) => values[index].get(key)]),
+  return table("Settings that differ", differences, [
+    ["Settings that differ", "name", ([key]) => key],
+    ...shown.map((run, index) => [run.name, "text", (row) => row[index + 1]]),
   ], "cards");
 }
 
