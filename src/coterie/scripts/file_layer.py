@@ -57,6 +57,7 @@ class Calls(Enum):
     )
     LIST_NAMES = ("os:listdir",)
     LIST_ENTRIES = ("os:scandir",)
+    GLOB = ("pathlib:Path.glob", "pathlib:Path.rglob")
     RUN_PROGRAM = ("subprocess:run", "subprocess:call", "os:system")  # They wait for its end.
 
 

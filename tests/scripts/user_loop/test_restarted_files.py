@@ -1,14 +1,21 @@
 """A restarted script finds its files as they were at the point from which it continues."""
 
 import atexit
-from contextlib import chdir, contextmanager
+import glob
+import os
+import shutil
+from contextlib import chdir, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
 
+from coterie.errors import JobError
 from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.user_loop.output.restarted_files import RestartedFiles
-from coterie.scripts.write_watcher import WriteWatcher
+from coterie.scripts.user_loop.output.training_files import TrainingFiles
+from coterie.scripts.write_watcher import WriteWatcher, unwatched
 
 
 @pytest.fixture(autouse=True)
@@ -19,16 +26,24 @@ def project(tmp_path, monkeypatch):
 
 
 @contextmanager
-def attempt(saved=None, set_up=lambda: None, is_restart=True):
+def attempt(saved=None, set_up=lambda: None, is_restart=True, weights=0):
     """Run a script's set-up, and then its training within the block."""
     watcher = WriteWatcher(WrittenFiles(Path.cwd(), Path(".coterie/run")))
     with watcher.install():
         files = RestartedFiles(watcher, lambda: True)
+        training = TrainingFiles(watcher)
         watcher.tables.add("table.csv")
-        set_up()
-        files.end_set_up()
-        files.has_to_restart = files.rewind(saved, lambda: is_restart)
-        yield files
+        training.begin_set_up()
+        try:
+            files.seen = set_up()
+        finally:
+            training.end_set_up()
+        with training.begin_training():
+            if saved is None:
+                files.rewind_to_start(training, lambda: weights, lambda: is_restart)
+            else:
+                files.rewind(saved, lambda: is_restart)
+            yield files
 
 
 def write(**texts):
@@ -72,25 +87,93 @@ def test_a_file_that_existed_at_the_checkpoint_stays(is_restart):
     assert ("later" in kept(), "later" in contents()) == (is_restart, not is_restart)
 
 
-def test_a_script_that_loads_its_own_checkpoint_keeps_its_files():
-    with attempt():
-        write(best="1", last="2")
-        with open("log", "a") as log:
-            log.write("epoch 1")
-    with attempt(set_up=Path("last").read_text, is_restart=False) as files:
-        assert not files.has_to_restart
-    assert contents() == {"best": "1", "last": "2", "log": "epoch 1"}
+def look_at(folder):
+    """Return what a script can find out about a folder in the usual ways."""
+    try:
+        last = (folder / "last.pt").read_text()
+    except FileNotFoundError:
+        last = None
+    found = sorted(glob.glob(f"{folder}/step-*/*"))
+    return {
+        "last": last,
+        "exists": [os.path.exists(folder / "last.pt"), (folder / "step-2").is_dir()],
+        "names": sorted(os.listdir(folder)),
+        "matches": sorted(each.name for each in folder.glob("step-*")),
+        "steps": {Path(each).parent.name: Path(each).read_text() for each in found},
+        "weights": [torch.load(each) for each in folder.glob("*.bin")],
+    }
 
 
-def test_a_restarted_script_that_has_loaded_a_later_checkpoint_starts_once_more():
+def save_step(folder, step):
+    """Save checkpoints in several ways, and keep only the newest folder."""
+    earlier = list(folder.glob("step-*"))
+    (folder / "partial").mkdir()
+    (folder / "partial/weights").write_text(str(step))
+    (folder / "partial").rename(folder / f"step-{step}")
+    (folder / "last.pt").write_text(str(step))
+    torch.save(step, folder / "model.bin")
+    for each in earlier:
+        shutil.rmtree(each)
+
+
+@pytest.fixture(params=["inside", "outside"])
+def folder(request, tmp_path_factory):
+    if request.param == "outside":
+        return tmp_path_factory.mktemp("outside")
+    Path("out").mkdir()
+    return Path("out")
+
+
+@pytest.mark.parametrize("has_earlier_checkpoint", [False, True])
+def test_a_returning_set_up_sees_what_the_first_one_saw(folder, has_earlier_checkpoint):
+    if has_earlier_checkpoint:
+        save_step(folder, 1)
+    set_up = partial(look_at, folder)
+    with attempt(set_up=set_up) as first:
+        save_step(folder, 2)
+        saved = first.state_dict()
+    for step in (2, 3):
+        with attempt(saved, set_up, is_restart=False) as later:
+            assert later.seen == first.seen
+            assert look_at(folder)["steps"] == {f"step-{step}": str(step)}
+            save_step(folder, step + 1)
+
+
+def test_a_set_up_sees_the_hidden_files_that_it_writes(folder):
+    def set_up():
+        (folder / "new").mkdir()
+        with open(folder / "new/log", "a") as log:
+            log.write("2")
+        return (folder / "new/log").read_text()
+
     with attempt() as files:
+        (folder / "new").mkdir()
+        (folder / "new/log").write_text("1")
         saved = files.state_dict()
-        write(last="2")
-    with attempt(saved, set_up=Path("last").read_text) as files:
-        assert files.has_to_restart
-    assert (contents(), kept()) == ({}, {"last": "2"})
-    with attempt(saved) as files:
-        assert not files.has_to_restart
+    with attempt(saved, set_up) as files:
+        assert files.seen == "12"
+
+
+def test_results_from_another_machine_are_hidden_too():
+    files = WrittenFiles(Path.cwd(), Path(".coterie/run"))
+    for name, is_result in [("out/step-1/weights", True), ("out/config", False)]:
+        files.receive_result(name, is_result)
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).touch()
+    with attempt(set_up=lambda: os.listdir("out")) as later:
+        assert later.seen == ["config"]
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_a_restart_with_other_weights_from_an_unobserved_file_stops(has_checkpoint):
+    def set_up():
+        return [each.read_text() for each in Path().glob("*.h5")]
+
+    with attempt(set_up=set_up), unwatched():
+        Path("last.h5" if has_checkpoint else "notes").write_text("2")
+    stops = pytest.raises(JobError, match="begins with other weights")
+    with stops if has_checkpoint else nullcontext(), attempt(set_up=set_up, weights=2):
+        pass
 
 
 @pytest.mark.parametrize("has_checkpoint", [True, False])
@@ -100,7 +183,7 @@ def test_a_table_is_set_back_although_it_has_gained_a_column(has_checkpoint):
         table.write_text("a\n1\n")
         saved = files.state_dict() if has_checkpoint else None
         table.write_text("a,b\n1,\n2,3\n")
-    with attempt(saved, set_up=table.read_text):
+    with attempt(saved):
         pass
     assert table.read_text() == "a,b\n1,\n" * has_checkpoint
     assert kept() == {"table.csv": "a,b\n1,\n2,3\n"}

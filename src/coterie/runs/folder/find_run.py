@@ -18,7 +18,7 @@ DEFAULT_RUNS_FOLDER = Path("runs")
 NUM_SUGGESTED = 5
 # The files that a run writes into its folder, besides checkpoints.
 OWN_FILES = re.compile(
-    r"job\.yaml|events\.jsonl|latest|graph\.json|(join|own|guest|coordinator)\.key|guests"
+    r"job\.yaml|events\.jsonl|latest|graph\.json|(join|own|guest|coordinator|samples)\.key|guests"
     r"|\.in-use|(agent-\d+|coordinator|hub|spare|data-source)\.log(\.1)?|best(-.+)?\.safetensors"
     r"|[\w-]+\.guest\.key|([\w-]+\.)?privacy\.json|machines\.json|\.server\.json"
     r"|final\.safetensors|tracker-\w+\.(json|partial|log(\.1)?)|events\.out\.tfevents\..+"

@@ -16,7 +16,7 @@ import secrets
 import shutil
 import time
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -32,6 +32,7 @@ from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, OWN_FILES
 
 RECORDS_FOLDER = "script-files"  # in the run folder
 FIRST_STATE_FILE = "first-state.json"  # in it, for a restart without a checkpoint
+INPUTS_FOLDER = "first-inputs"  # in it, with what the set-up has read and training has replaced
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
 CHANGES_FILE = "changes"  # beside the records; it grows by a byte with each change of a rank
 SAVING_FILE = "saving"  # beside the records; see `scripts/saving.py`
@@ -127,6 +128,12 @@ def folder_of(name: str) -> str:
     return name.rpartition("/")[0]
 
 
+def _with_folders(name: str) -> Iterator[str]:
+    while name:
+        yield name
+        name = folder_of(name)
+
+
 def is_within(name: str, folder: str) -> bool:
     """Return whether a name is that of a folder or of something below it."""
     return f"{name}/".startswith(f"{folder}/")
@@ -160,7 +167,8 @@ def identity_of(project: Path, records: Path) -> str:
 def remove_records(run_folder: Path) -> None:
     """Delete the records of a run. The files that were set aside stay."""
     if not (folder := run_folder / RECORDS_FOLDER).is_symlink():
-        for name in ("written", "exchanged", "filled", "taken", "incoming", *FORMER_RECORD_FOLDERS):
+        names = "written", "exchanged", "filled", "taken", "results", "incoming", INPUTS_FOLDER
+        for name in (*names, *FORMER_RECORD_FOLDERS):
             shutil.rmtree(folder / name, ignore_errors=True)
         with suppress(OSError):
             for name in ("id", CHANGES_FILE, SAVING_FILE, FIRST_STATE_FILE):
@@ -235,6 +243,8 @@ class WrittenFiles:
         # renamed, deleted, copied or read. See `scripts/ranks/files/folder_uses.py`.
         self.filled = RecordStore(self.folder / "filled")
         self.taken = RecordStore(self.folder / "taken")
+        # Training has created these files and folders. A name outside the project is absolute.
+        self.results = RecordStore(self.folder / "results")
         self._remembered: list[Record] = []
 
     def mark_as_writer(self) -> None:
@@ -274,6 +284,18 @@ class WrittenFiles:
             is_same = os.path.realpath(path) == os.path.realpath(self.project / record.target)
             return record if os.path.islink(path) and is_same else None
         return record if record.state == "open" or record.stamp == stamp_of(path) else None
+
+    def is_result(self, name: str) -> bool:
+        """Return whether training has created a file, or a folder above it."""
+        return any(map(self.results.get, _with_folders(name)))
+
+    def receive_result(self, name: str, is_result: bool) -> None:
+        """Note whether training has created a file that is about to arrive from another machine."""
+        for each in _with_folders(name):
+            if not is_result:
+                self.results.drop(each)
+            elif each == name or not stamp_of(self.project / each):
+                self.results.put(Record(each, "finished"))
 
     def other_runs(self) -> list[RecordStore]:
         """Return the records that other runs keep beside this one's, or as a joined machine."""

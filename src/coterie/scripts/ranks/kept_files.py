@@ -10,6 +10,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from urllib.parse import quote, unquote
 
@@ -97,6 +98,15 @@ class KeptFiles:
         if path.is_relative_to(self._project):
             return self.folder / path.relative_to(self._project)
         return self.folder.joinpath(OUTSIDE_FOLDER, quote(path.anchor, safe=""), *path.parts[1:])
+
+    def kept_paths(self) -> Iterator[tuple[Path, Path]]:
+        """Yield the path of each kept file and of its folders, with the place where it is kept."""
+        for kept, path in self._pairs():
+            yield path, kept
+            folders = zip(path.parents, kept.parents, strict=False)
+            yield from takewhile(lambda pair: pair[0].name == pair[1].name, folders)
+            if path.is_relative_to(self._project):
+                yield self._project, self.folder
 
     def _pairs(self) -> Iterator[tuple[Path, Path]]:
         for folder, _, names in os.walk(self.folder):

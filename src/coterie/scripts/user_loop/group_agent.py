@@ -49,6 +49,7 @@ from coterie.scripts.user_loop.output.restarted_files import RestartedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.scripts.user_loop.output.skipped_writes import SkippedWrites
+from coterie.scripts.user_loop.output.training_files import TrainingFiles
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
 from coterie.scripts.user_loop.script_learner import ScriptLearner
 from coterie.scripts.user_loop.state.loop_state import LoopState
@@ -92,7 +93,6 @@ from coterie.transport.control.messages import (
     Hello,
     MovePrepared,
     PrepareMove,
-    RestartNeeded,
     Scores,
     ScriptOutput,
     ScriptSteps,
@@ -111,7 +111,6 @@ ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
     "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
 )
-OWN_CHECKPOINT_REASON = "The script has loaded its own checkpoint of a later step."
 MAX_EPOCH_BATCHES = 10**8  # No script finishes such an epoch.
 CLOSURE_ERROR = (
     "{name} evaluates its loss several times in a step, which agents cannot share. Run the script "
@@ -193,6 +192,7 @@ class GroupAgent(ScriptAgent):
         self._asked_round = -1
         self._files = ScriptFiles(self._file_status)
         self._restarted_files: RestartedFiles | None = None
+        self.training_files: TrainingFiles | None = None
         self._restore_files: Callable[[], list[str]] = list
         self._collectives: StepCollectives | None = None
         self._num_loops = 0  # over `epochs`
@@ -284,6 +284,9 @@ class GroupAgent(ScriptAgent):
                 files.place = lambda: self._state.variables().place()
             elif watcher:
                 self._restarted_files = RestartedFiles(watcher, self._leads_group)
+            if watcher:
+                self.training_files = TrainingFiles(watcher)
+                self.training_files.begin_set_up()
             try:
                 yield
             finally:
@@ -302,8 +305,8 @@ class GroupAgent(ScriptAgent):
 
     def end_set_up(self) -> None:
         """Stop protecting the run's earlier files from the script's set-up."""
-        if self._restarted_files is not None:
-            self._restarted_files.end_set_up()
+        if self.training_files is not None:
+            self.training_files.end_set_up()
         restore, self._restore_files = self._restore_files, list
         for text in restore():
             self.warn(text)
@@ -722,6 +725,8 @@ class GroupAgent(ScriptAgent):
     def start_worker(self) -> LoopRequest:
         """Start the worker at the first epoch, and return its first request."""
         self.end_set_up()
+        if self.training_files is not None:
+            self.training_files.begin_training()
         if files := self._state.files:
             files.end_set_up()
             own: list[Any] = [files.folders if self.begins_job else {}, files.links]
@@ -779,13 +784,11 @@ class GroupAgent(ScriptAgent):
             request = effects.ShareValue(SharedValue.IS_RESTART, "false")
             return bool(json.loads(self._context.execute(request)))
 
-        is_ahead = False
+        assert self.training_files is not None
         if not worker.committed_round:
-            is_ahead = files.rewind(None, is_restart)
+            files.rewind_to_start(self.training_files, worker.digest, is_restart)
         elif self.is_resumed and not self._state.has_missed_steps:
-            is_ahead = files.rewind(worker.resumed_file_state, is_restart)
-        if is_ahead:
-            self._context.send(RestartNeeded(reason=OWN_CHECKPOINT_REASON))
+            files.rewind(worker.resumed_file_state, is_restart)
         worker.get_file_state = files.state_dict
 
     def _guard_weights(self, worker: Worker) -> None:

@@ -24,6 +24,7 @@ from coterie.scripts.user_loop.batches.drawn_batches import ENDS_HERE_LINE
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.scripts.user_loop.main_module import as_main, run_main
 from coterie.scripts.user_loop.output.script_output import ENDED_LINE, RETURNED_LINE, ScriptPrints
+from coterie.scripts.user_loop.output.set_up_view import HIDDEN_ADVICE
 from coterie.scripts.write_watcher import current_watcher
 from coterie.tasks.building.references import remedy_for
 from coterie.tasks.sharing.loading import is_remote_agent
@@ -80,7 +81,7 @@ def run_script(context: ScriptContext) -> str:
         traceback_text = describe_error(error)
         print(hide_secrets(traceback_text), file=sys.stderr)
         reason = f"the script raised {quoted(error)}"
-        if remedy := _remedy(error):
+        if remedy := _hidden_file_advice(agent) or _remedy(error):
             reason = reason.removesuffix(".") + remedy
         if advice:
             reason = f"{reason.removesuffix('.')}. {advice}"
@@ -106,6 +107,11 @@ def _reporting_hard_exit(context: ScriptContext, agent: GroupAgent) -> Iterator[
         yield
     finally:
         os._exit = exit_now
+
+
+def _hidden_file_advice(agent: GroupAgent) -> str:
+    name = agent.training_files.view.last_hidden if agent.training_files else ""
+    return f". {HIDDEN_ADVICE.format(name=name)}" if name and not agent.has_begun() else ""
 
 
 def _remedy(error: Exception) -> str:

@@ -67,6 +67,7 @@ class Entry(Message, frozen=True):
     is_private: bool = False  # whether only its owner may read it
     info: FileInfo = FileInfo()
     target: str = ""
+    is_result: bool = False  # whether the training of a script with shared batches has created it
     # See `Record`.
     overwritten: str = ""
     interval: str = ""
@@ -248,6 +249,7 @@ class SharedFolder:
             step=record.step,
             is_appended=record.is_appended,
             is_continued=record.is_continued,
+            is_result=self.files.is_result(name),
         )
         written_ns = max(1, record.written_ns + clock_offset_ns)
         fields: dict[str, object] = {"name": name, "written_ns": written_ns}
@@ -428,6 +430,7 @@ class SharedFolder:
 
     def _store(self, entry: Entry, content: Path | None) -> None:
         path = self.files.project / entry.name
+        self.files.receive_result(entry.name, entry.is_result)
         path.parent.mkdir(parents=True, exist_ok=True)
         with atomic_write(path) as partial:
             if content is None:
@@ -442,6 +445,8 @@ class SharedFolder:
         self.files.records.put(record)
 
     def _adopt(self, entry: Entry) -> None:
+        if entry.is_result:
+            self.files.receive_result(entry.name, is_result=True)
         record = _record_of(entry, stamp_of(self.files.project / entry.name))
         self.files.records.put(record)
         self.files.exchanged.put(record)

@@ -260,7 +260,7 @@ class EarlierFiles:
         if not self._path("." if path is None else path):
             return original(path)
         with original(path) as entries:
-            return _Entries([each for each in entries if not self._is_hidden(each.path)])
+            return DirectoryEntries([each for each in entries if not self._is_hidden(each.path)])
 
     def _delete_folder(self, original: Any, path: Any, *args: Any, **options: Any) -> None:
         self._keep(path)
@@ -268,13 +268,13 @@ class EarlierFiles:
             original(path, *args, **options)
 
 
-class _Entries(AbstractContextManager["_Entries"]):
+class DirectoryEntries(AbstractContextManager["DirectoryEntries"]):
     """Stands in for the iterator of `os.scandir`."""
 
     def __init__(self, entries: Iterable[os.DirEntry[Any]]) -> None:
         self._entries = iter(entries)
 
-    def __iter__(self) -> _Entries:
+    def __iter__(self) -> DirectoryEntries:
         return self
 
     def __next__(self) -> os.DirEntry[Any]:

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import time
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
-from os import rmdir, unlink  # While a script catches up, `os.unlink` would spare the run's files.
+from contextlib import suppress
+from os import unlink  # While a script catches up, `os.unlink` would spare the run's files.
 from pathlib import Path
 from typing import Any
 
+from coterie.errors import JobError
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.folder.written_files import FIRST_STATE_FILE, WrittenFiles, timestamp_ns
-from coterie.scripts.file_layer import Calls, Policy, absolute_path, intercept
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, KeptFiles
 from coterie.scripts.ranks.restore.logs import log_ends, rewind_logs
-from coterie.scripts.write_watcher import WriteWatcher, is_unwatched, unwatched
+from coterie.scripts.user_loop.output.training_files import TrainingFiles
+from coterie.scripts.write_watcher import WriteWatcher, unwatched
 
 EMPTY_END = [0, hashlib.sha256().hexdigest()[:16]]
+OTHER_START_ERROR = (
+    "The run has restarted from its first step, but the script now begins with other weights. It "
+    "has probably loaded a checkpoint that native code or another program has saved for it. Start "
+    "a new run, and first move that checkpoint away unless the script should continue from it."
+)
 FileState = dict[str, Any]  # see `file_state`
 
 
@@ -31,64 +36,47 @@ class RestartedFiles:
         self._files = watcher.files
         self._is_main = is_main
         self._earlier = {*own_names(watcher.files)}
-        self._reads: set[str] = set()  # the earlier files that the set-up has read
-        self._watching = ExitStack()
-        if self._earlier:
-            handlers: Any = {"open": self._on_open, Calls.NATIVE_READ: self._load}
-            self._watching = intercept(Policy.OBSERVE, handlers)
-
-    def end_set_up(self) -> None:
-        """Stop noting which earlier files the script reads."""
-        self._watching.close()
-
-    def _on_open(self, file: Any, _: str | None, flags: int) -> None:
-        if not (is_unwatched() or flags & (os.O_WRONLY | os.O_CREAT)):
-            self._note_read(file)
-
-    def _load(self, load: Any, file: object) -> Any:
-        self._note_read(file)
-        return load(file)
-
-    def _note_read(self, file: object) -> None:
-        with unwatched(), suppress(OSError, ValueError):
-            if path := absolute_path(file):
-                self._reads |= {self._watcher.name_of(os.path.realpath(path))} & self._earlier
 
     def state_dict(self) -> FileState:
         """Return the state of the main process's files, which belongs in a checkpoint."""
         return file_state(self._files) if self._is_main() else {}
 
-    def rewind(self, saved: FileState | None, is_restart: Callable[[], bool]) -> bool:
-        """Return to the files of a checkpoint, or with None to those before the first step.
+    def rewind_to_start(
+        self, training: TrainingFiles, digest: Callable[[], int], is_restart: Callable[[], bool]
+    ) -> None:
+        """Return to the files before the first step. `digest` describes the weights.
+
+        Raises:
+            JobError: If a restarted script has loaded other weights than in its first attempt.
+        """
+        if not self._is_main():
+            return
+        start = {"weights": digest(), "reads": training.digest_of_reads()}
+        first = self._first_state(start)
+        has_other_weights = first.get("weights", start["weights"]) != start["weights"]
+        # If its files are the same, the script only seeds its weights differently each time.
+        if has_other_weights and (
+            first["reads"] != start["reads"] or training.view.newest_ns > first["time_ns"]
+        ):
+            raise JobError(OTHER_START_ERROR)
+        self.rewind(first, is_restart)
+
+    def rewind(self, state: FileState, is_restart: Callable[[], bool]) -> None:
+        """Return to the files of a checkpoint.
 
         Newer files are set aside only if the run has restarted by itself, because a user who
         resumes it may want what the script has saved when it was stopped.
-
-        Returns:
-            Whether the script has to start again, because it has loaded one of those files.
         """
         if not self._is_main():
-            return False
-        state = self._first_state() if saved is None else saved
-        newer = newer_files(self._files, self._earlier - self._watcher.tables, state)
-        has_own_checkpoint = not self._reads.isdisjoint(newer)
-        if has_own_checkpoint and saved is None and not is_restart():
-            return False  # The script does not repeat its earlier steps.
+            return
         folder = new_kept_folder(self._files)
+        newer = newer_files(self._files, self._earlier - self._watcher.tables, state)
         newer = [name for name in newer if self._is_stale_result(self._files.project / name)]
-        if newer and not is_restart():
-            newer = []
-        set_aside(self._files, newer, folder)
-        paths = {name: self._files.project / name for name in newer}
-        is_ahead = any(not paths[name].exists() for name in self._reads & paths.keys())
-        if is_ahead:  # An empty folder would pass for a checkpoint.
-            for parent in {path.parent for path in paths.values()}:
-                with unwatched(), suppress(OSError):
-                    rmdir(parent)
+        if newer and is_restart():
+            set_aside(self._files, newer, folder)
         self._watcher.flush_logs()
         rewind_logs(state.get("log_ends", {}), folder)
         self._watcher.seek_log_ends()
-        return is_ahead
 
     def _is_stale_result(self, path: Path) -> bool:
         """An empty file holds no result, but may tell the script what it has already done."""
@@ -96,7 +84,7 @@ class RestartedFiles:
             return str(path) not in self._watcher.touched and path.stat().st_size > 0
         return False
 
-    def _first_state(self) -> FileState:
+    def _first_state(self, start: FileState) -> FileState:
         """Return the state before the run's first step. Its first attempt stores it instead."""
         files = self._files
         path = files.folder / FIRST_STATE_FILE
@@ -107,7 +95,7 @@ class RestartedFiles:
                 return state | {"log_ends": dict.fromkeys(appended, EMPTY_END) | state["log_ends"]}
             path.parent.mkdir(parents=True, exist_ok=True)
             with atomic_write(path) as partial:
-                partial.write_text(json.dumps(file_state(files)), "utf-8")
+                partial.write_text(json.dumps(file_state(files) | start), "utf-8")
         return {}
 
 
