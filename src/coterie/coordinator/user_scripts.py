@@ -28,6 +28,7 @@ from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint, restart_
 from coterie.coordinator.rounds.script_shares import note_barriers, note_division
 from coterie.coordinator.state.run_state import Run
 from coterie.errors import TrainingError
+from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.event_text import printable
 from coterie.tracebacks import split_traceback
@@ -78,7 +79,7 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
         case messages.EpochOrder():
             _compare_order(run, name, message)
         case messages.RestartNeeded() if run.speaks_for_all(name):
-            restart_scripts(run, printable(message.reason))
+            _handle_restart_request(run, printable(message.reason))
         case messages.RoundsHeld():
             note_held_rounds(run, name, message)
         case messages.ChangedVariables():
@@ -150,6 +151,14 @@ def add_note(run: Run, text: str) -> None:
     notes = run.progress.script_notes
     if (text := printable(text)) not in notes and len(notes) < MAX_NOTES:
         notes.append(text)
+
+
+def _handle_restart_request(run: Run, reason: str) -> None:
+    """Restart the scripts. An interrupted run ends instead, and does not save their wrong state."""
+    is_saving = run.stop_reason == INTERRUPTED and not (run.is_ending or run.is_done)
+    if is_saving and not run.progress.script_end_reason:
+        fall_back_to_checkpoint(run, f"{reason} The run therefore ends without a new checkpoint.")
+    restart_scripts(run, reason)
 
 
 def _restart_scripts(run: Run, division: messages.BatchDivision) -> None:

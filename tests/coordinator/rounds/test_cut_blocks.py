@@ -34,6 +34,13 @@ def test_blocks_end_with_the_latest_round_that_an_agent_has_begun(h):
     assert (ledger.next_round, ledger.num_free(0)) == (first + 2, num_free + later)
 
 
+def test_a_state_that_needs_a_restart_is_not_saved(h):
+    h.stop()
+    h.send("a", messages.RestartNeeded(reason="A step would count twice."))
+    assert "without a new checkpoint" in h.run.failure
+    assert not h.messages_of(messages.SendState)
+
+
 def test_a_requested_checkpoint_keeps_its_rounds(h):
     last = h.run.progress.ledger.next_round - 1
     request_checkpoint(h.run)

@@ -4,7 +4,7 @@ import atexit
 import os
 import subprocess
 import sys
-from contextlib import chdir, nullcontext
+from contextlib import ExitStack, chdir, nullcontext
 from pathlib import Path
 
 import pytest
@@ -16,9 +16,11 @@ from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.user_loop.output.program_changes import protect_from_programs
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
+from coterie.scripts.user_loop.output.training_files import TrainingFiles
 from coterie.scripts.write_watcher import WriteWatcher, current_watcher, unwatched
-from coterie.transport.control.messages import RestartNeeded
-from tests.support.script_threads import failure, late_start
+from coterie.transport.control.messages import RestartNeeded, SendState
+from tests.support.plain_loops import prepared
+from tests.support.script_threads import STOP, failure, group, late_start, offer, run_agents, steps
 
 
 @pytest.fixture
@@ -132,3 +134,27 @@ def test_the_new_name_of_a_folder_stays_if_a_file_needs_it(files, is_mentioned):
     replayed._remove_links()
     assert Path("out/config").exists()
     assert Path("12-30/best").exists() == is_mentioned
+
+
+def test_a_resumed_script_leaves_no_file_of_the_epochs_that_it_has_passed_over(files, monkeypatch):
+    begin, recording = TrainingFiles.begin_training, ExitStack()
+    monkeypatch.setattr(
+        TrainingFiles, "begin_training", lambda self: recording.enter_context(begin(self))
+    )
+
+    def train(me):
+        with me.running(), recording:
+            model, optimizer, loader = prepared(me)
+            for epoch in range(3):
+                for x, y in loader:
+                    optimizer.zero_grad()
+                    torch.nn.functional.mse_loss(model(x), y).backward()
+                    optimizer.step()
+                torch.save(model.state_dict(), f"out/{epoch} {model.bias.item():.6f}.pt")
+
+    save = SendState(group_version=1, ticket=10, includes_model=True)
+    (first,) = run_agents(train, {"a": [group(1, "a"), *steps(1, 0, 10, {"a": 8}), save]})
+    rest = [group(1, "a"), offer(1, 2), *steps(1, 10, 12, {"a": 8}), offer(1, 3), STOP]
+    run_agents(train, {"a": rest}, first.checkpoint)
+    assert sorted(path.name[0] for path in Path("out").glob("*.pt")) == ["0", "1", "2"]
+    assert len([*files.folder.glob("earlier-files/*/out/*.pt")]) == 2

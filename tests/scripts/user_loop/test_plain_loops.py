@@ -216,19 +216,46 @@ def two_backward_each(losses, step, loader, num):
 def test_batches_of_equal_size_need_no_backward_pass_of_their_own(loop, num, shares):
     orders = [group(1, "ab"), *blocks(1, 0, 8, shares), offer(1, 2), STOP]
     train = training(loop, accumulate=num)
-    first, _ = assert_as_plain(train, {"a": orders, "b": orders}, exact=loop is not concatenated)
+    first, _ = assert_as_plain(train, {"a": orders, "b": orders})
     with warnings.catch_warnings(record=True, action="always") as caught:
         torch.testing.assert_close(train(SingleAgent()), train(None))
-    assert bool(first.warnings) == bool(caught) == (loop is concatenated)
+    assert not first.warnings + caught
 
 
-@pytest.mark.parametrize(
-    ("loop", "num"), [(partial(two_ahead, convert=torch.clone), 1), (concatenated, 2)]
-)
-def test_an_exact_run_does_not_guess_which_batches_a_loss_covers(loop, num):
+def test_an_exact_run_does_not_guess_which_batches_a_loss_covers():
     orders = {"a": [group(1, "a"), *blocks(1, 0, 4, ONLY_A), STOP]}
-    with pytest.raises(JobError, match=r"Coterie (assumes|cannot tell)"):
-        run_agents(training(loop, accumulate=num), orders)
+    with pytest.raises(JobError, match="Coterie cannot tell"):
+        run_agents(training(partial(two_ahead, convert=torch.clone)), orders)
+
+
+def copies_one_ahead(losses, step, loader, num, every):
+    for _ in range(2):
+        for at, (x, _) in enumerate(pairwise(chain(loader, [None])), start=1):
+            (losses(x.clone()).mean() / num).backward()
+            if at % every == 0:
+                step()
+
+
+def copies_a_whole_step(losses, step, loader, num, every):
+    for iterator in (iter(loader), iter(loader)):
+        while batches := list(islice(iterator, num)):
+            for at, x in enumerate(batches, start=1):
+                (losses(x.clone()).mean() / num).backward()
+                if at % every == 0:
+                    step()
+
+
+@pytest.mark.parametrize("loop", [copies_one_ahead, copies_a_whole_step])
+def test_a_loop_that_copies_early_batches_must_step_only_after_the_last_one(loop):
+    orders = {"a": [group(1, "a"), *blocks(1, 0, 8, ONLY_A), offer(1, 2), STOP]}
+    train = training(partial(loop, every=1), accumulate=2)
+    with pytest.raises(TrainingError, match="only after the last batch"):
+        run_agents(train, orders, exact=False)
+    with pytest.raises(TrainingError, match="only after the last batch"):
+        train(SingleAgent())
+    remedied = training(partial(loop, every=2), accumulate=2)
+    assert_as_plain(remedied, changing_shares())
+    torch.testing.assert_close(remedied(SingleAgent()), remedied(None))
 
 
 def test_one_backward_pass_over_unequal_parts_needs_stable_shares():

@@ -2,6 +2,7 @@
 
 import itertools
 import math
+import warnings
 from collections import deque
 from dataclasses import dataclass
 from functools import partial
@@ -125,6 +126,18 @@ def test_a_prefetching_loop_restarts_if_a_repeated_step_may_see_a_later_average(
 
     survivor, _ = failure(train, at=5)
     assert ("`teacher`" in str(survivor.restarts)) == has_teacher
+
+
+@pytest.mark.parametrize(("at", "restarts"), [(6, False), (7, True)])
+def test_a_loop_that_has_read_to_its_end_restarts_to_repeat_its_last_step(at, restarts):
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        for _ in range(4):
+            for batch, _ in pairwise(chain(loader, [None])):
+                take_step(model, optimizer, batch)
+
+    survivor, _ = failure(train, at)
+    assert ("has read to its end" in str(survivor.restarts)) == restarts
 
 
 REWINDABLE = [unregistered, registered, decayed_by_hand, scheduled, with_teacher, enumerated]
@@ -312,6 +325,12 @@ def test_a_resumed_script_continues_with_its_state(train, at, ending):
     (first,) = run_agents(partial(train, num_epochs=2), {"a": orders})
     rest = [group(1, "a"), offer(1, at // 4), *steps(1, at, 16, {"a": 8}), offer(1, 4), STOP]
     assert_as_alone(train, run_agents(train, {"a": rest}, first.checkpoint))
+
+
+def test_a_scheduler_does_not_warn_after_a_resume_at_the_end_of_an_epoch():
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        assert_as_alone(scheduled, resume(scheduled, 4))
+    assert "lr_scheduler.step" not in str([each.message for each in caught])
 
 
 def evaluated(me):

@@ -128,7 +128,8 @@ def folder_of(name: str) -> str:
     return name.rpartition("/")[0]
 
 
-def _with_folders(name: str) -> Iterator[str]:
+def with_folders(name: str) -> Iterator[str]:
+    """Yield a name, and then those of the folders above it."""
     while name:
         yield name
         name = folder_of(name)
@@ -287,11 +288,11 @@ class WrittenFiles:
 
     def is_result(self, name: str) -> bool:
         """Return whether training has created a file, or a folder above it."""
-        return any(map(self.results.get, _with_folders(name)))
+        return any(map(self.results.get, with_folders(name)))
 
     def receive_result(self, name: str, is_result: bool) -> None:
         """Note whether training has created a file that is about to arrive from another machine."""
-        for each in _with_folders(name):
+        for each in with_folders(name):
             if not is_result:
                 self.results.drop(each)
             elif each == name or not stamp_of(self.project / each):

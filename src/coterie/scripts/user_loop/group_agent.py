@@ -285,7 +285,7 @@ class GroupAgent(ScriptAgent):
             elif watcher:
                 self._restarted_files = RestartedFiles(watcher, self._leads_group)
             if watcher:
-                self.training_files = TrainingFiles(watcher)
+                self.training_files = TrainingFiles(watcher, self._is_repeating)
                 self.training_files.begin_set_up()
             try:
                 yield
@@ -816,6 +816,7 @@ class GroupAgent(ScriptAgent):
         elif self._count_round is None:
             state.is_own = belongs_to_episode
         state.files = self._state.files
+        state.training_files = self.training_files
         state.recomputes_outputs = self._state.recomputes_outputs
         worker.script_state = self._state = state
         state.is_main = self._leads_group

@@ -20,8 +20,7 @@ from torch.optim import Optimizer
 from coterie.errors import JobError, NonFiniteError, TrainingError
 from coterie.scripts.user_loop.batches.batch_order import BatchOrder
 from coterie.scripts.user_loop.batches.read_ahead import (
-    LATE_STEP_WARNING,
-    MERGED_WARNING,
+    EARLY_STEP_ERROR,
     STALE_WARNING,
     STRATEGY_ERROR,
     TOO_FAR_ERROR,
@@ -157,6 +156,7 @@ class ScriptLoop(StepSupply):
         self.num_ignored_steps = 0  # on such batches
         self.has_missed_step = False  # whether it last began to read after a backward pass
         self.is_peeking = False  # whether the script has begun an iteration and not yet stepped
+        self._is_merge_assumed = False  # that a loss covers all batches that were fetched for it
         self._is_discarding, self._discarded = False, ExitStack()
         self.is_idle = False  # whether the script's latest step was outside of the run's steps
 
@@ -589,14 +589,14 @@ class ScriptLoop(StepSupply):
             return
         step.drop_padding()
         num_parts = len(step.parts)
+        if self._is_merge_assumed and not step.is_all_given:
+            raise TrainingError(EARLY_STEP_ERROR)
         if step.is_all_given and step.has_queued and step.num_backward != num_parts:
             is_untraced = self.pace is Pace.UNKNOWN and self.tracer.lag is None
             if step.num_backward > num_parts or self.pace is Pace.MERGED:
                 self._merge(step)
             elif is_untraced and not (step.num_early_calls or self._prefetch):
-                # Under plain Python, `accumulate` makes the same assumption.
-                report = self.report_inexact if self._must_match else self._warn
-                report(MERGED_WARNING)
+                self._is_merge_assumed = True  # The next call shows whether that is right.
                 self._merge(step)
         if not step.is_all_given or (step.has_queued and step.num_backward < num_parts):
             step.num_early_calls += 1
@@ -630,6 +630,8 @@ class ScriptLoop(StepSupply):
         self.check_late_step()
         if self.is_over or self._is_discarding:
             return None
+        if self.open_step is None and self._is_merge_assumed:
+            raise TrainingError(EARLY_STEP_ERROR)
         if self.open_step is None:
             raise TrainingError(NO_BATCH_ERROR if self.turns is None else LATE_TURN_ERROR)
         self.num_epochs = self.num_epochs + self._is_epoch_undone
@@ -780,8 +782,6 @@ class ScriptLoop(StepSupply):
 
     def _open_prefetched(self, prefetch: Prefetch, request: StepRequest) -> None:
         if (step := prefetch.step) is None:
-            if request.positions and request.data_epoch < self.num_epochs:
-                self._warn(LATE_STEP_WARNING)
             return
         self.num_epochs = max(self.num_epochs, request.data_epoch + 1)
         number = self._step_number(request)

@@ -33,10 +33,10 @@ UNEQUAL_PARTS_PROBLEM = (
     "parts of them count equally although their sizes differ. Call it once for each batch, or pass "
     "stable_shares=True to me.prepare, which divides all full batches alike."
 )
-MERGED_WARNING = (
-    "The script calls optimizer.step() after fewer backward passes than batches, so Coterie "
-    "assumes that its loss covers all of them. If it only fetches batches early, the result is "
-    "wrong. In that case, call optimizer.step() only after the last batch of a step."
+EARLY_STEP_ERROR = (
+    "The script copies batches that it has fetched early, and calls optimizer.step() before it has "
+    "trained on all batches of a step, so Coterie cannot tell which call ends a step. Call "
+    "optimizer.step() only after the last batch of each step, and start a new run."
 )
 SKIPPED_PROBLEM = (
     "The script has fetched {num} batches before its first optimizer step, and Coterie cannot tell "
@@ -46,10 +46,6 @@ SKIPPED_PROBLEM = (
 STRATEGY_ERROR = (
     "The script fetches the next batch before optimizer.step(), but this run does not know its "
     "batches in advance. Fetch the batch after the step, or start a new run with --exact."
-)
-LATE_STEP_WARNING = (
-    "A failure interrupted the last step of an epoch after the script had read the loader to its "
-    "end. That step is trained at the start of the next epoch, or left out if there is none."
 )
 STALE_WARNING = (
     "The agents or their shares changed after the script had prefetched a batch. That batch was "

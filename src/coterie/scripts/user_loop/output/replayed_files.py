@@ -91,10 +91,10 @@ class ReplayedFiles:
             return {}
         return file_state(self._files)
 
-    def end_replay(self) -> list[str]:
-        """Let the script write again, set aside its newer files, and name those of the replay."""
+    def end_replay(self) -> None:
+        """Let the script write again, and set aside its newer files."""
         if (quiet := self._quiet) is None:
-            return []
+            return
         self._quiet = None
         files = self._files
         folder = new_kept_folder(files)
@@ -102,9 +102,6 @@ class ReplayedFiles:
         rewind_logs(saved.get("log_ends", {}), folder)
         quiet.close()
         set_aside(files, newer_files(files, self._earlier, saved), folder)
-        return (
-            sorted({*own_names(self._files)} - {*self._earlier, *saved["names"]}) if saved else []
-        )
 
 
 def _mentions(path: str, word: str) -> bool:

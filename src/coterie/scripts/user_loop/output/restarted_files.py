@@ -121,6 +121,17 @@ def newer_files(files: WrittenFiles, names: Iterable[str], state: FileState) -> 
     return newer
 
 
+def set_aside_replayed(training: TrainingFiles, state: FileState, is_main: bool) -> None:
+    """Set aside what a script has saved while it passed over finished steps, with other weights.
+
+    The names of the state stay, because the script may delete those files later.
+    """
+    files = training.files
+    names = sorted({*training.take_replayed()} - {*state["names"]})
+    if names and (is_main or not files.is_joined):  # Another machine keeps files of its own.
+        set_aside(files, names, new_kept_folder(files))
+
+
 def new_kept_folder(files: WrittenFiles) -> Path:
     """Return the folder for the files that are set aside now."""
     return files.folder / KEPT_FOLDER / time.strftime("%Y-%m-%d-%H%M%S")

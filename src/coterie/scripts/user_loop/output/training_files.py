@@ -12,7 +12,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from coterie.runs.folder.written_files import INPUTS_FOLDER, UNWATCHED, Record, stamp_of
+from coterie.runs.folder.written_files import (
+    INPUTS_FOLDER,
+    UNWATCHED,
+    Record,
+    stamp_of,
+    with_folders,
+)
 from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
 from coterie.scripts.ranks.kept_files import KeptFiles
 from coterie.scripts.ranks.restore.earlier_files import CACHE_FOLDERS, CODE_SUFFIXES, SYSTEM_FOLDERS
@@ -26,9 +32,11 @@ class TrainingFiles:
     This includes files outside the project folder, where many scripts save their checkpoints.
     """
 
-    def __init__(self, watcher: WriteWatcher) -> None:
+    def __init__(self, watcher: WriteWatcher, is_behind: Callable[[], bool] = bool) -> None:
         self._watcher = watcher
-        self._files = files = watcher.files
+        self._is_behind = is_behind
+        self._replayed: set[str] = set()  # the files and folders that it has created meanwhile
+        self.files = files = watcher.files
         self._inputs = KeptFiles(files.folder / INPUTS_FOLDER, files.project)
         with unwatched():
             results = {files.project / name for name in files.results.all()}
@@ -70,6 +78,18 @@ class TrainingFiles:
         handlers: dict[Calls | str, Handler] = {Calls.NATIVE_WRITE: self._save}
         handlers |= {name: partial(self._on_event, each) for name, each in events.items()}
         return intercept(Policy.KEEP, handlers)
+
+    def take_replayed(self) -> list[str]:
+        """Name the project's files that the script has created while it was behind, except logs."""
+        created, self._replayed = self._replayed, set()
+        with unwatched():
+            records = self.files.records.all() if created else {}
+            return [
+                name
+                for name, record in records.items()
+                if record.state == "finished" and not record.is_appended
+                if not created.isdisjoint(with_folders(name)) and self._watcher.has_written(record)
+            ]
 
     def digest_of_reads(self) -> str:
         """Return a digest of the names, sizes and times of the files that the set-up has read."""
@@ -122,16 +142,19 @@ class TrainingFiles:
     def _on_remove(self, file: object, dir_fd: int | None = None) -> None:
         if dir_fd in (None, -1) and (name := self._name_of(path := _entry(file))):
             self._keep_input(path)
-            self._files.results.drop(name)
+            self.files.results.drop(name)
 
     def _before_write(self, path: Path, is_in_place: bool = False) -> None:
         if not (name := self._name_of(path)):
             return
         if os.path.lexists(path):
             self._keep_input(path, is_in_place)
-        elif self._num_results[path.parent] < MAX_FILES and not self._files.is_result(name):
+            return
+        if self._is_behind():
+            self._replayed.add(name)
+        if self._num_results[path.parent] < MAX_FILES and not self.files.is_result(name):
             self._num_results[path.parent] += not name.endswith(".partial")
-            self._files.results.put(Record(name, "finished"))
+            self.files.results.put(Record(name, "finished"))
 
     def _keep_input(self, top: Path, is_in_place: bool = False) -> None:
         """Keep a file that the set-up has read, or a whole folder with such a file."""
@@ -144,7 +167,7 @@ class TrainingFiles:
 
     def _name_of(self, path: Path) -> str:
         """Return the name of a file in the project, the path of another, or "" if it is ignored."""
-        files = self._files
+        files = self.files
         if path.is_relative_to(files.project):
             return self._watcher.name_of(str(path))
         is_ignored = _is_cache(str(path)) or path.is_relative_to(files.folder.parent)

@@ -26,7 +26,7 @@ from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariable
 from coterie.scripts.user_loop.steps.open_step import restore_buffers
 from coterie.training.serialization import copy_to_cpu
 from coterie.training.user_loop import LoopEnded, StepSkipped
-from coterie.transport.control.messages import WireMessage
+from coterie.transport.control.messages import RestartNeeded, WireMessage
 
 # The positions at which a script waits. A repeated step is one that a failure has interrupted.
 IN_STEP = "step"
@@ -43,6 +43,7 @@ AHEAD_ERROR = (
     "already past {value:,}. If the script loads its own checkpoint, start a new run, which "
     "continues from there. Or let the loop begin where it first did, and run again with --resume."
 )
+LAST_STEP_REASON = "An interrupted step cannot be repeated, because its loop has read to its end."
 UNSAVED_ERROR = (
     "This checkpoint does not hold {names}, which the script keeps from one epoch to the next. "
     "Load the weights in the script, and start a new run."
@@ -390,6 +391,8 @@ class LoopState(ScriptState):
         restore_buffers(self._shared_norms, self._saved_statistics)
         if self._position != IN_STEP or self._pending is not None:
             return
+        if self._loop.has_ended_iteration:
+            self._send(RestartNeeded(reason=LAST_STEP_REASON))
         # No checkpoint may hold such a step, because its script would count it twice again.
         script = self.variables()
         running = self._step_indices & script.indices().keys()

@@ -17,6 +17,8 @@ from typing import Any
 from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.errors import CheckpointError, JobError
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
+from coterie.scripts.user_loop.output.restarted_files import set_aside_replayed
+from coterie.scripts.user_loop.output.training_files import TrainingFiles
 from coterie.scripts.user_loop.state.index_shift import IndexShift
 from coterie.scripts.user_loop.state.muted_code import LateTurns, Mute
 from coterie.scripts.user_loop.state.recent_values import RecentValues
@@ -46,7 +48,6 @@ WITHHELD_ERROR = (
     "The script needs {names} to continue, but this agent does not receive values that may hold "
     "samples. Run with --share-data, or pass state that holds no samples to me.register_state."
 )
-UNSAVED_FILES_WARNING = "The script has written {names} while it passed over finished steps."
 STEPS_BETWEEN_REPORTS = 256
 State = dict[str, Any]
 
@@ -65,6 +66,7 @@ class ScriptState:
         self.is_main: Callable[[], bool] = lambda: True
         self.is_own: Callable[[str, Any], bool] = lambda root, value: False  # is not restored
         self.files: ReplayedFiles | None = None  # of a queued script
+        self.training_files: TrainingFiles | None = None
         self.replayed: ReplayedVariables | None = None
         self.known_keys: set[Key] | None = None  # set if a checkpoint has only these variables
         self.num_step_batches = 1  # that the script has received in an interrupted step
@@ -72,6 +74,7 @@ class ScriptState:
         self.mute = Mute()
         self._thread = threading.get_ident()  # of the script
         self._arrived: State | None = None  # variables that are not assigned yet
+        self._file_state: State = {}  # that has arrived with them
         self._inexact: list[str] = []  # variables whose values were withheld
         self._step_start: RecentValues | None = None
         self._repetition: State | None = None  # as it was when the interrupted step began
@@ -156,6 +159,7 @@ class ScriptState:
         self._first_indices = {}
         self._is_repeating = False
         self.mute.end()
+        self._file_state = state.get("files") or state.get("written", {})
         if self.files is not None:
             self.files.saved = state.get("files", {})
 
@@ -176,9 +180,12 @@ class ScriptState:
         self.release_files()
 
     def release_files(self) -> None:
-        """Let a queued script write its files again."""
-        if self.files is not None and (names := self.files.end_replay()[:5]):
-            self._send(DataWarning(text=UNSAVED_FILES_WARNING.format(names=", ".join(names))))
+        """Take back the files of the finished steps, and let a queued script write again."""
+        if self.files is not None:
+            self.files.end_replay()
+        file_state, self._file_state = self._file_state, {}
+        if file_state and self.training_files is not None:
+            set_aside_replayed(self.training_files, file_state, self.is_main())
 
     def _assign(self, saved: State, is_main: bool, is_own: Callable[[str, Any], bool]) -> Outcome:
         if self.replayed is None:

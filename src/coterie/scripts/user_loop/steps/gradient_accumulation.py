@@ -6,7 +6,6 @@ on several agents, whether it calls `step()` after every batch or counts the bat
 
 from __future__ import annotations
 
-import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -18,7 +17,8 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import IterableDataset
 
-from coterie.scripts.user_loop.batches.read_ahead import MERGED_WARNING, BatchTracer, Pace
+from coterie.errors import TrainingError
+from coterie.scripts.user_loop.batches.read_ahead import EARLY_STEP_ERROR, BatchTracer, Pace
 from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, SummedLosses
 from coterie.scripts.user_loop.proxies import (
     GradientVersions,
@@ -64,6 +64,8 @@ class AccumulatingLoader(LoaderProxy):
         self._is_trained = True  # whether the current batch has had a backward pass
         self._pace, self._tracer = Pace.UNKNOWN, BatchTracer()
         self._is_first_call = True  # of `optimizer.step`
+        self._is_merge_assumed = False  # that a loss covers all batches that were fetched for it
+        self._has_new_gradient = False  # since the last call of `optimizer.step`
 
     @property
     def is_due(self) -> bool:
@@ -86,7 +88,7 @@ class AccumulatingLoader(LoaderProxy):
         has_step_divisor = is_ahead and self.summed_losses.step_divisor(loss, size, step_size)
         with self.summed_losses.scaled(loss, size, 1.0) as is_sum:
             self.weights.is_summed = is_sum or bool(has_step_divisor)
-            self._has_run_backward = self._is_trained = True
+            self._has_run_backward = self._is_trained = self._has_new_gradient = True
             yield
 
     def weigh(self, weight: float) -> None:
@@ -96,13 +98,17 @@ class AccumulatingLoader(LoaderProxy):
 
     def note_step_call(self, has_closure: bool) -> None:
         """Stop queueing batches if the script has not fetched any early before its first step."""
+        is_early = self._has_new_gradient and (self.is_gradient_used or not self.is_due)
+        if self._is_merge_assumed and is_early:
+            raise TrainingError(EARLY_STEP_ERROR)
+        self._has_new_gradient = False
         is_untraced = self._is_first_call and self._tracer.lag is None
         is_all_fetched = len(self._waiting) == self._num_per_step - self._num_seen > 0
         self._is_first_call = False
         if has_closure:
             self._advance()
         elif is_untraced and is_all_fetched and self._pace is Pace.AHEAD:
-            warnings.warn(MERGED_WARNING, stacklevel=3)
+            self._is_merge_assumed = True  # The next call shows whether that is right.
             self._stop_queueing()
         elif self._pace is Pace.UNKNOWN and self._waiting and self._is_trained:
             self._pace = Pace.AHEAD

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import gc
 import math
+import warnings
 from collections.abc import Callable, Collection, Iterable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -82,7 +84,8 @@ class SharedScheduler:
         self._warn = warn
         self._agree = agree
         self._is_replaying = is_replaying
-        self._step_inner = partial(type(inner).step, inner)
+        self._step_unchecked = partial(type(inner).step, inner)
+        self._is_restored = False  # until the script's next call
         self._num_calls = 0
         self._takes_value = isinstance(inner, ReduceLROnPlateau)  # between epochs
         self._is_ahead = False  # whether a stored state includes the call that follows its step
@@ -108,6 +111,13 @@ class SharedScheduler:
             self._step_inner(value)
         elif not self._takes_value and not self._has_ended():
             self._step_inner()
+
+    def _step_inner(self, *args: Any) -> None:
+        with warnings.catch_warnings() if self._is_restored else nullcontext():
+            if self._is_restored:  # The optimizer has stepped, although not in this process.
+                warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler.step\(\)`")
+            self._is_restored = False
+            self._step_unchecked(*args)
 
     def _first_value(self, own: Any) -> Any:
         if self._loop.is_in_epoch and not self._loop.mirrors:
@@ -151,6 +161,7 @@ class SharedScheduler:
         self._num_calls = state["num_calls"]
         self._takes_value = state["takes_value"]
         self._is_ahead = state["is_ahead"]
+        self._is_restored = True
 
 
 class SchedulerProxy:
