@@ -13,6 +13,7 @@ import pytest
 import yaml
 
 from tests.support.desk import JOB, TASK
+from tests.support.own_checkpoint import results_in, script_with
 from tests.support.paused_pool import PausedPool, until
 from tests.support.private_network import SOURCES, private_network
 
@@ -155,6 +156,29 @@ def test_a_job_that_loses_its_machine_starts_again_with_its_first_files(site, ki
         site.laptop.start("join", "--stay")
     site.end()
     assert files_in(site.desk.folder) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["laptop", "desk"])
+def test_a_paused_script_with_its_own_checkpoint_continues_on_another_machine(site, first):
+    slow = 'time.sleep(0.4 * (epoch >= 3 and me.name.startswith("FIRST")))'
+    site.write({"train.py": script_with(after_step=slow.replace("FIRST", first))})
+    plain = site.desk.disk / "plain"
+    subprocess.run([sys.executable, site.desk.folder / "train.py", plain, "8"], check=True)
+    site.desk.run("submit", "--name", "job", "--input", ".", "run", "train.py", "out", "8")
+    if first == "laptop":
+        site.join()
+    else:
+        site.desk.run("pause", "--end")
+    until((site.desk.folder / "out/epoch-2.pt").exists)
+    getattr(site, first).run("pause")
+    if first == "laptop":
+        site.desk.run("pause", "--end")
+    else:
+        site.join()
+    assert {*site.end()} == {"laptop", "desk"}
+    assert results_in(site.desk.folder / "out") == results_in(plain)
+    assert len((site.desk.folder / "out/log.txt").read_text().splitlines()) == 8
 
 
 @pytest.mark.slow

@@ -1,0 +1,55 @@
+"""A script that loads its own checkpoint gives the plain result after a failure or a resume."""
+
+import signal
+
+import pytest
+
+from tests.support.own_checkpoint import results_in, script_with
+from tests.support.paused_pool import until
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+DIES = """if epoch == 5 and me.name == "{name}" and not os.path.exists("died"):
+            os.system("touch died")
+            os.kill(os.getpid(), 9)
+"""
+AWAITS_RETURN = """
+        if me.name == "agent-1" and epoch >= 5:
+            os.system("touch back")
+        if me.name == "agent-0" and epoch >= 5 and not os.path.exists("back"):
+            time.sleep(0.5)
+"""
+AWAITS_STOP = """if epoch >= 5 and os.path.exists("slow"):
+            os.system("touch reached")
+            time.sleep(0.3)
+"""
+SCRIPTS = {
+    "restart": script_with(after_save=DIES.format(name="agent-0")),
+    "return": script_with(after_step=DIES.format(name="agent-1") + AWAITS_RETURN),
+    "resume": script_with(after_step=AWAITS_STOP),
+}
+
+
+@pytest.mark.parametrize("fault", SCRIPTS)
+@pytest.mark.parametrize("num_earlier_epochs", [0, 2])
+def test_a_checkpoint_outside_the_project(desk, tmp_path_factory, fault, num_earlier_epochs):
+    plain, shared = (tmp_path_factory.mktemp(name) for name in ("plain", "shared"))
+    (desk.folder / "plain.py").write_text(script_with())
+    (desk.folder / "small.py").write_text(SCRIPTS[fault])
+    for folder in (plain, shared) if num_earlier_epochs else ():
+        desk.finish(desk.python("plain.py", folder, num_earlier_epochs))
+    desk.finish(desk.python("plain.py", plain, 10))
+    words = ["run", "--agents", 2, "--exact", "--set", "agents.use_all=true", "--runs", desk.runs]
+    if fault == "resume":
+        (desk.folder / "slow").touch()
+        command = desk.start(*words, "small.py", shared, 10)
+        until((desk.folder / "reached").exists)
+        command.send_signal(signal.SIGINT)
+        assert desk.finish(command).code == 130
+        (desk.folder / "slow").unlink()
+        words.append("--resume")
+    finished = desk.run(*words, "small.py", shared, 10)
+    assert finished.code == 0, finished.out + finished.err
+    assert results_in(shared) == results_in(plain)
+    assert (desk.folder / "back").exists() == (fault == "return")
+    assert "cannot continue" not in str(desk.events())
