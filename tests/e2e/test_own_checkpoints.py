@@ -30,6 +30,20 @@ SCRIPTS = {
 }
 
 
+def test_a_restart_puts_back_the_checkpoint_that_the_script_deletes_by_name(desk):
+    slow = "time.sleep(0.3 * (epoch == 1))"
+    script = script_with(after_step=slow, after_save=DIES.format(name="agent-0"))
+    named = '[FOLDER / f"epoch-{epoch - 1}.pt"] * (epoch > 0)'
+    (desk.folder / "small.py").write_text(script.replace('list(FOLDER.glob("epoch-*.pt"))', named))
+    desk.finish(desk.python("small.py", "plain", 8))
+    options = ["--set", "agents.use_all=true", "--set", "checkpoint_every_s=1.5"]
+    finished = desk.run("run", "--agents", 2, "--exact", *options, "small.py", "shared", 8)
+    assert finished.code == 0, finished.out + finished.err
+    assert "The run continues from step-" in str(desk.events())
+    assert results_in(desk.folder / "shared") == results_in(desk.folder / "plain")
+    assert not [*desk.runs.rglob("rotated/*/*.pt")]
+
+
 @pytest.mark.parametrize("fault", SCRIPTS)
 @pytest.mark.parametrize("num_earlier_epochs", [0, 2])
 def test_a_checkpoint_outside_the_project(desk, tmp_path_factory, fault, num_earlier_epochs):

@@ -43,6 +43,7 @@ def attempt(saved=None, set_up=lambda: None, is_restart=True, weights=0):
                 files.rewind_to_start(training, lambda: weights, lambda: is_restart)
             else:
                 files.rewind(saved, lambda: is_restart)
+            files.rotated = training.rotated
             yield files
 
 
@@ -137,6 +138,29 @@ def test_a_returning_set_up_sees_what_the_first_one_saw(folder, has_earlier_chec
             assert later.seen == first.seen
             assert look_at(folder)["steps"] == {f"step-{step}": str(step)}
             save_step(folder, step + 1)
+
+
+def test_a_rotated_checkpoint_is_kept_while_the_run_may_return_to_it():
+    def kept_steps():
+        return sorted(path.read_text() for path in Path(".coterie/run/rotated").rglob("weights"))
+
+    (folder := Path("out")).mkdir()
+    with attempt() as files:
+        save_step(folder, 1)
+        saved = files.state_dict()
+        files.rotated.note_checkpoint(10, 0, saved["names"])
+        save_step(folder, 2)
+        save_step(folder, 3)
+    assert kept_steps() == ["1"]
+    with attempt(saved) as files:
+        files.rotated.put_back(10, saved["names"])
+        assert look_at(folder)["steps"] == {"step-1": "1"}
+        save_step(folder, 2)
+        files.rotated.note_checkpoint(20, 10, files.state_dict()["names"])
+        save_step(folder, 3)
+        assert kept_steps() == ["1", "2"]
+        files.rotated.note_checkpoint(30, 30, files.state_dict()["names"])
+        assert kept_steps() == []
 
 
 def test_a_set_up_sees_the_hidden_files_that_it_writes(folder):

@@ -90,6 +90,7 @@ class Worker(GroupMember):
     profile_steps: Callable[..., effects.EffectGenerator[StepProfile]] = staticmethod(probe_steps)
     prepare_move: Callable[[PrepareMove], MovePrepared]  # A script's agent sets it.
     may_begin_round: Callable[[Block, int], bool] | None = None  # see `RoundGate`
+    on_checkpoint: Callable[[int, int], None] | None = None  # see `RotatedFiles.note_checkpoint`
     barrier = 0, False  # the position at which the scripts last met under timed rounds
 
     def run_loop(self) -> effects.EffectGenerator[str]:
@@ -405,6 +406,8 @@ class Worker(GroupMember):
                 name = MODEL_FILE if order.includes_model else SPARE_FILE
                 files = {name: tensor_parts(*model), **files}
             copies = self.file_sender.copy(files)
+        if self.on_checkpoint and order.oldest_round is not None:
+            self.on_checkpoint(order.ticket, order.oldest_round)
         pause_s = (yield effects.Now()) - began_s
         yield effects.SendMessage(StateCopied(ticket=order.ticket, pause_s=pause_s))
         if order.next_epoch is not None:

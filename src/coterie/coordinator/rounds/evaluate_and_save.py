@@ -339,6 +339,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
         model_sender=sender,
     )
     next_epoch = run.progress.ledger.next_epoch if is_final and run.job.script is None else None
+    oldest_round = after_round if is_final or run.stop_reason else run.results.last_saved_round
     chunk_bytes = chunk_sizes_bytes(run, group.members)
     # Every state contains the trained weights, but not the frozen ones.
     helpers = weights_helpers(run, sender) if lacking_frozen_bytes(run) else []
@@ -352,6 +353,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
             offers_weights=name in helpers,
             lists_pieces=not all(map(run.is_local, savers)),
             runs_on=is_final,
+            oldest_round=None if is_standby else oldest_round,
             next_epoch=next_epoch,
             epoch_loss=run.progress.epoch_loss,
             epoch_scores=run.epoch_scores,

@@ -33,6 +33,7 @@ from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, OWN_FILES
 RECORDS_FOLDER = "script-files"  # in the run folder
 FIRST_STATE_FILE = "first-state.json"  # in it, for a restart without a checkpoint
 INPUTS_FOLDER = "first-inputs"  # in it, with what the set-up has read and training has replaced
+ROTATED_FOLDER = "rotated"  # in it, with deleted files that a restart may need
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
 CHANGES_FILE = "changes"  # beside the records; it grows by a byte with each change of a rank
 SAVING_FILE = "saving"  # beside the records; see `scripts/saving.py`
@@ -168,8 +169,8 @@ def identity_of(project: Path, records: Path) -> str:
 def remove_records(run_folder: Path) -> None:
     """Delete the records of a run. The files that were set aside stay."""
     if not (folder := run_folder / RECORDS_FOLDER).is_symlink():
-        names = "written", "exchanged", "filled", "taken", "results", "incoming", INPUTS_FOLDER
-        for name in (*names, *FORMER_RECORD_FOLDERS):
+        names = "written", "exchanged", "filled", "taken", "results", "incoming"
+        for name in (*names, INPUTS_FOLDER, ROTATED_FOLDER, *FORMER_RECORD_FOLDERS):
             shutil.rmtree(folder / name, ignore_errors=True)
         with suppress(OSError):
             for name in ("id", CHANGES_FILE, SAVING_FILE, FIRST_STATE_FILE):
@@ -291,7 +292,7 @@ class WrittenFiles:
         return any(map(self.results.get, with_folders(name)))
 
     def receive_result(self, name: str, is_result: bool) -> None:
-        """Note whether training has created a file that is about to arrive from another machine."""
+        """Note whether training has created a file that Coterie is about to put in its place."""
         for each in with_folders(name):
             if not is_result:
                 self.results.drop(each)

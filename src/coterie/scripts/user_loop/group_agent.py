@@ -45,7 +45,7 @@ from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, Reduction,
 from coterie.scripts.user_loop.move_obstacles import LoopStatus, hand_over
 from coterie.scripts.user_loop.output.program_changes import protect_from_programs
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
-from coterie.scripts.user_loop.output.restarted_files import RestartedFiles
+from coterie.scripts.user_loop.output.restarted_files import RestartedFiles, own_names
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.scripts.user_loop.output.skipped_writes import SkippedWrites
@@ -784,11 +784,17 @@ class GroupAgent(ScriptAgent):
             request = effects.ShareValue(SharedValue.IS_RESTART, "false")
             return bool(json.loads(self._context.execute(request)))
 
-        assert self.training_files is not None
+        training = self.training_files
+        assert training is not None
         if not worker.committed_round:
-            files.rewind_to_start(self.training_files, worker.digest, is_restart)
+            files.rewind_to_start(training, worker.digest, is_restart)
         elif self.is_resumed and not self._state.has_missed_steps:
             files.rewind(worker.resumed_file_state, is_restart)
+            names = worker.resumed_file_state.get("names", ())
+            training.rotated.put_back(worker.committed_round, names)
+        worker.on_checkpoint = lambda number, oldest: training.rotated.note_checkpoint(
+            number, oldest, own_names(training.files)
+        )
         worker.get_file_state = files.state_dict
 
     def _guard_weights(self, worker: Worker) -> None:

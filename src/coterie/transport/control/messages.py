@@ -99,6 +99,8 @@ class SendState(WireMessage):
     offers_weights: bool = False  # whether to provide pieces of the model that another agent sends
     lists_pieces: bool = False  # whether a staged file's pieces may save other agents an upload
     runs_on: bool = False  # whether a script then runs to its end, because a limit was reached
+    # The oldest round to which the run may still return. A copy for the memory has none.
+    oldest_round: int | None = None
     # Set after training has ended. This and the next two fields are as in `Block`.
     next_epoch: int | None = None
     epoch_loss: float | None = None

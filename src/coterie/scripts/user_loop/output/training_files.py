@@ -22,6 +22,7 @@ from coterie.runs.folder.written_files import (
 from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
 from coterie.scripts.ranks.kept_files import KeptFiles
 from coterie.scripts.ranks.restore.earlier_files import CACHE_FOLDERS, CODE_SUFFIXES, SYSTEM_FOLDERS
+from coterie.scripts.user_loop.output.rotated_files import RotatedFiles
 from coterie.scripts.user_loop.output.set_up_view import SetUpView
 from coterie.scripts.write_watcher import MAX_FILES, WriteWatcher, is_unwatched, unwatched
 
@@ -41,6 +42,7 @@ class TrainingFiles:
         with unwatched():
             results = {files.project / name for name in files.results.all()}
             self.view = SetUpView(results, self._inputs)
+        self.rotated = RotatedFiles(files)
         self._pid = os.getpid()
         self._reads: dict[str, None] = {}  # the latest ones of the set-up
         self._stamps: dict[Path, str] = {}  # of those files, when the set-up has ended
@@ -73,7 +75,7 @@ class TrainingFiles:
             "os.rename": self._on_rename,
             "os.link": self._on_link,
             "os.symlink": self._on_link,
-            **dict.fromkeys(("os.remove", "os.rmdir", "shutil.rmtree"), self._on_remove),
+            **dict.fromkeys(("os.remove", "os.rmdir", "shutil.rmtree"), self._on_delete),
         }
         handlers: dict[Calls | str, Handler] = {Calls.NATIVE_WRITE: self._save}
         handlers |= {name: partial(self._on_event, each) for name, each in events.items()}
@@ -139,6 +141,11 @@ class TrainingFiles:
         self._on_link(source, target, target_fd)
         self._on_remove(source, source_fd)
 
+    def _on_delete(self, file: object, dir_fd: int | None = None) -> None:
+        if dir_fd in (None, -1) and self._name_of(path := _entry(file)):
+            self.rotated.keep(_files_at(path))
+        self._on_remove(file, dir_fd)
+
     def _on_remove(self, file: object, dir_fd: int | None = None) -> None:
         if dir_fd in (None, -1) and (name := self._name_of(path := _entry(file))):
             self._keep_input(path)
@@ -158,9 +165,7 @@ class TrainingFiles:
 
     def _keep_input(self, top: Path, is_in_place: bool = False) -> None:
         """Keep a file that the set-up has read, or a whole folder with such a file."""
-        paths = [top]
-        if top.is_dir() and not top.is_symlink():
-            paths = [Path(folder, name) for folder, _, names in os.walk(top) for name in names]
+        paths = _files_at(top)
         if any(path in self._stamps and self._stamps[path] == stamp_of(path) for path in paths):
             for path in paths:
                 self._inputs.keep(path, will_change=is_in_place)
@@ -178,6 +183,12 @@ def _entry(file: object) -> Path:
     """Return the real path of a folder's entry, without following the entry if it is a link."""
     folder, name = os.path.split(absolute_path(file))
     return Path(os.path.realpath(folder), name) if name else Path()
+
+
+def _files_at(top: Path) -> list[Path]:
+    if top.is_symlink() or not top.is_dir():
+        return [top]
+    return [Path(folder, name) for folder, _, names in os.walk(top) for name in names]
 
 
 def _is_cache(path: str) -> bool:
