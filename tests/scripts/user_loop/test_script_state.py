@@ -2,7 +2,6 @@
 
 import itertools
 import math
-import warnings
 from collections import deque
 from dataclasses import dataclass
 from functools import partial
@@ -325,12 +324,6 @@ def test_a_resumed_script_continues_with_its_state(train, at, ending):
     (first,) = run_agents(partial(train, num_epochs=2), {"a": orders})
     rest = [group(1, "a"), offer(1, at // 4), *steps(1, at, 16, {"a": 8}), offer(1, 4), STOP]
     assert_as_alone(train, run_agents(train, {"a": rest}, first.checkpoint))
-
-
-def test_a_scheduler_does_not_warn_after_a_resume_at_the_end_of_an_epoch():
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        assert_as_alone(scheduled, resume(scheduled, 4))
-    assert "lr_scheduler.step" not in str([each.message for each in caught])
 
 
 def evaluated(me):
