@@ -44,6 +44,22 @@ def test_a_restart_puts_back_the_checkpoint_that_the_script_deletes_by_name(desk
     assert not [*desk.runs.rglob("rotated/*/*.pt")]
 
 
+def test_a_restart_stops_if_another_program_has_copied_the_checkpoint(desk, tmp_path_factory):
+    copies = """os.system(f"rm -f {FOLDER}/*.pt; cp last.pt {FOLDER}/epoch-{epoch}.pt")
+        """
+    script = script_with(after_save=copies + DIES.format(name="agent-0"))
+    script = script.replace('FOLDER / f"epoch-{epoch}.pt")', '"last.pt")')
+    (desk.folder / "small.py").write_text(script)
+    folder = tmp_path_factory.mktemp("outside")
+    words = "run", "--agents", 2, "--exact", "--set", "agents.use_all=true", "small.py", folder, 8
+    finished = desk.run(*words)
+    assert finished.code == 1
+    assert "begins with other weights" in " ".join((finished.out + finished.err).split())
+    assert results_in(folder)[0] == ["epoch-5.pt", "log.txt"]
+    assert desk.run(*words).code == 0
+    assert [line[0] for line in results_in(folder)[1]] == [*"01234567"]
+
+
 @pytest.mark.parametrize("fault", SCRIPTS)
 @pytest.mark.parametrize("num_earlier_epochs", [0, 2])
 def test_a_checkpoint_outside_the_project(desk, tmp_path_factory, fault, num_earlier_epochs):

@@ -93,6 +93,7 @@ from coterie.transport.control.messages import (
     Hello,
     MovePrepared,
     PrepareMove,
+    RunFailed,
     Scores,
     ScriptOutput,
     ScriptSteps,
@@ -787,7 +788,11 @@ class GroupAgent(ScriptAgent):
         training = self.training_files
         assert training is not None
         if not worker.committed_round:
-            files.rewind_to_start(training, worker.digest, is_restart)
+            try:
+                files.rewind_to_start(training, worker.digest, is_restart)
+            except JobError as error:  # The other agents have the same weights, so none may go on.
+                self._context.send(RunFailed(reason=str(error)))
+                raise
         elif self.is_resumed and not self._state.has_missed_steps:
             files.rewind(worker.resumed_file_state, is_restart)
             names = worker.resumed_file_state.get("names", ())

@@ -81,7 +81,7 @@ def run_script(context: ScriptContext) -> str:
         traceback_text = describe_error(error)
         print(hide_secrets(traceback_text), file=sys.stderr)
         reason = f"the script raised {quoted(error)}"
-        if remedy := _hidden_file_advice(agent) or _remedy(error):
+        if remedy := _remedy(error) or _hidden_file_advice(agent):
             reason = reason.removesuffix(".") + remedy
         if advice:
             reason = f"{reason.removesuffix('.')}. {advice}"
