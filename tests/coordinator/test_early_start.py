@@ -2,6 +2,7 @@
 
 import pytest
 
+from coterie.coordinator.failed_joins import RETRY_WAIT_S
 from coterie.runs.time_account import TimeAccount
 from coterie.transport.control import messages
 
@@ -154,3 +155,28 @@ def test_a_short_run_waits_for_a_required_machine_that_failed_to_load(harness):
     h.kill("b")
     h.run_until(lambda: h.run.has_begun or h.now_s > 20)
     assert not h.run.has_begun
+
+
+def refuse(h, name):
+    h.send_hello(name)
+    h.send(name, messages.JobRefused(reason="No such file: settings.json"))
+
+
+def test_a_run_stops_waiting_for_a_machine_that_cannot_run_it(harness):
+    h = inviting(harness, until={"steps": 5}, agents=AGENTS | {"invited": True})
+    refuse(h, h.names[1])
+    h.run_until(lambda: h.now_s > RETRY_WAIT_S / 2)
+    refuse(h, h.names[1])  # A paired machine tries again and again.
+    assert not h.run.has_begun
+    h.run_until(lambda: h.now_s > RETRY_WAIT_S + 5 or h.run.has_begun)
+    assert h.run.num_agents == 1
+    h.run_until(lambda: h.run.is_done)
+    assert not h.run.failure
+
+
+def test_a_run_that_needs_the_failed_machine_stops(harness):
+    agents = AGENTS | {"invited": True}
+    h = inviting(harness, until={"steps": 5}, agents=agents, backup_on="laptop")
+    refuse(h, h.names[1])
+    h.run_until(lambda: h.run.is_done)
+    assert "has left before training began" in h.run.failure

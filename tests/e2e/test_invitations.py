@@ -93,6 +93,41 @@ def test_a_script_invites(tmp_path):
         assert json.loads(run.output.splitlines()[-1])["steps"] == 8
 
 
+CONFIGURED = f"""
+import json, os, sys
+print("rate", json.load(open(sys.argv[1]))["lr"], os.environ["DEPTH"], os.environ["PASS"])
+{SCRIPT}
+with open("rate.txt", "w") as file:
+    file.write(open(sys.argv[1]).read() + os.environ["DEPTH"])
+"""
+
+
+def test_a_paired_machine_gets_the_files_and_variables_of_each_run(tmp_path):
+    with private_network(tmp_path, "owner", "laptop") as (owner, laptop):
+        write_job(owner)
+        (owner.folder / "loop.py").write_text(CONFIGURED)
+        (owner.folder / "diary.txt").write_text("not for the laptop")
+        (owner.folder / "rate.json").write_text('{"lr": 1}')
+        owner.env["PASS"] = "open-sesame"
+        options = ["--invite", "--input", "rate.json", "--env", "DEPTH=3", "--secret", "PASS"]
+        run = owner.start("run", *options, "loop.py", "rate.json")
+        code = run.await_output(CODE)[1]
+        assert "needs the same rate.json" in laptop.run("join", code, exit_code=2)
+        staying = laptop.start("join", run.await_output(CODE, 2)[1], "--stay", "--accept-code")
+        assert run.wait() == 0, run.output + staying.output
+        assert "rate 1 3 ***" in run.output
+        assert re.search("ready +laptop", run.output)
+
+        (owner.folder / "rate.json").write_text('{"lr": 2}')
+        owner.run("run", *options, "--agents", 0, "loop.py", "rate.json")
+        assert (owner.folder / "rate.txt").read_text() == '{"lr": 2}3'
+        staying.await_output("Waiting for the next run", 2)
+        for host, private in ((owner, b"open-sesame"), (laptop, b"not for the laptop")):
+            files = (path for path in host.disk.rglob("*") if path.is_file())
+            assert not [path for path in files if private in path.read_bytes()]
+        assert not any(laptop.folder.iterdir())
+
+
 def test_each_guest_of_a_federation_gets_its_own_key(tmp_path):
     with private_network(tmp_path, "owner", "ann", "bob") as (owner, *guests):
         federation = {"guests": ["ann", "bob"]}

@@ -29,6 +29,7 @@ def test_sigterm_reaches_the_agent_that_has_outlived_a_failure(tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(gpu_agents, "JOIN_COMMAND", (sys.executable, "-c", AGENT))
     handler = signal.getsignal(signal.SIGTERM)
-    assert gpu_agents.join_with_gpus([], Path("join.key"), "box", ["5", "7"]) in (3, 143)
+    variables = gpu_agents.gpu_variables("box", ["5", "7"])
+    assert gpu_agents.join_in_children([], Path("join.key"), variables) in (3, 143)
     assert Path("left").read_text() == "--name=box-gpu1"
     assert signal.getsignal(signal.SIGTERM) is handler

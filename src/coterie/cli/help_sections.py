@@ -66,7 +66,10 @@ OPTION_SECTIONS = {
         "Calls of rewards and tools": "reward-weight call-timeout call-threads",
         **_TRAINING,
     },
-    "run": {EVERYDAY: "agents invite exact resume name epochs seed alone set", **_TRAINING},
+    "run": {
+        EVERYDAY: "agents invite input env secret exact resume name epochs seed alone set",
+        **_TRAINING,
+    },
     "up": {EVERYDAY: "wait listen ship agents resume name epochs seed set", **_TRAINING},
     "federate": {EVERYDAY: "simulate device invite resume set", **_TRAINING},
     "join": {

@@ -13,6 +13,7 @@ from coterie.errors import JobError
 AUTO: Literal["auto"] = "auto"
 LOCAL: Literal["local"] = "local"
 ALL: Literal["all"] = "all"
+WORKSPACE_KEYS = ("inputs", "env", "secrets")
 
 
 class Engine(JobSection):
@@ -43,18 +44,23 @@ class Engine(JobSection):
     """The only nodes and GPUs that get an agent, by the names of those agents. A pool sets this
     key."""
     inputs: list[str] | None = None
-    """The files and folders that the nodes may receive beside the code, as with `--input`. Paths
-    are relative to the working folder."""
+    """The files and folders that Ray's nodes or a script's invited machines may receive, as with
+    `--input`. Paths are relative to the working folder."""
     env: list[str] | None = None
-    """The variables that the job has on every node, each as `NAME` or `NAME=VALUE`."""
+    """The variables that the job has on every machine, each as `NAME` or `NAME=VALUE`."""
     secrets: list[str] | None = None
     """The names of further variables to send, whose values are hidden in logs."""
 
     _serialize = omitted_if_none("devices", "inputs", "env", "secrets")
 
+    @property
+    def has_workspace(self) -> bool:
+        """Whether the job declares files or variables for other machines."""
+        return bool(self.inputs or self.env or self.secrets)
+
     @model_validator(mode="after")
     def _check_consistency(self) -> Engine:
-        ray_options = [key for key in self.model_dump(exclude_defaults=True) if key != "kind"]
+        ray_options = [*self.model_dump(exclude={"kind", *WORKSPACE_KEYS}, exclude_defaults=True)]
         if self.kind == "local" and ray_options:
             raise JobError(
                 f"`engine.{ray_options[0]}` only applies to Ray. Remove it, or set `engine.kind: "

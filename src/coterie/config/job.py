@@ -452,6 +452,12 @@ class Job(JobSection):
         """Whether a pool runs the job's script."""
         return self.script is not None and self.agents.in_pool
 
+    @property
+    def sends_workspace(self) -> bool:
+        """Whether the run itself sends its script's inputs and variables to machines that join."""
+        is_open = self.agents.remote > 0 and not self.agents.in_pool
+        return is_open and self.engine.kind == "local" and self.engine.has_workspace
+
     def with_launcher(self, launcher: Launcher) -> Job:
         """Return the job with a script that expects this launcher."""
         assert self.script is not None
@@ -474,6 +480,11 @@ class Job(JobSection):
         for key in ("task", "optimizer") if self.script is None else ():
             if getattr(self, key) is None:
                 raise JobError(f"The key `{key}` is missing. Add it.")
+        if self.engine.has_workspace and self.engine.kind == "local" and self.script is None:
+            raise JobError(
+                "Without Ray, only scripts take --input, --env and --secret, or their keys in "
+                "`engine`. Remove them, or queue the job with `coterie submit`."
+            )
         check_job(self)
         return self
 

@@ -103,9 +103,8 @@ def shipped_code_advice(job: Job) -> str:
         return ""
     return (
         f"This machine has received only {job.script.path} and the Python files that it imports "
-        "from its own folder. If it needs other files, such as YAML configs or a package above "
-        "that folder, copy the project here. Then join from the project's root with --root set to "
-        "the script's folder, and without --accept-code."
+        "from its own folder. If it needs other files, start the run with --input PATH, which "
+        "also sends all of the project's code."
     )
 
 

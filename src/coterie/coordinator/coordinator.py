@@ -15,6 +15,7 @@ from coterie.config.job import Job
 from coterie.coordinator.decisions.guesses import check_guesses, request_profiles
 from coterie.coordinator.decisions.outlier_members import reprobe_left_out
 from coterie.coordinator.decisions.simulators import end_rollouts_if_due
+from coterie.coordinator.failed_joins import stop_awaiting_failed
 from coterie.coordinator.failure_watch import FailureWatch
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.main_process import summary_notes
@@ -171,6 +172,8 @@ class Coordinator(BaseCoordinator[Run]):
             return
         if run.has_begun:
             membership.count_work_time(now_s)
+        else:
+            stop_awaiting_failed(run)
         if run.has_begun and run.job.agents.in_pool:
             run.trained.follow(run.elapsed_s, self._is_waiting_for_agents())
         membership.last_tick_s = now_s

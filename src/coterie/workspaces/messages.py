@@ -29,6 +29,8 @@ BLOCKS = "workspace files"
 STATUS = "workspace status"
 OFFERS = "workspace offers"
 UPLOADS = "workspace uploads"
+LACKS = "workspace lacks"
+MAX_PROBLEM_LENGTH = 1000
 DISMISSED = b"dismissed"  # the response to a status after which the machine ends the job
 MIN_REMEMBERED_BYTES = 256 << 20
 
@@ -177,6 +179,16 @@ class Status(Message, frozen=True):
     problem: str = ""  # why its last files cannot be sent
     versions: dict[str, str] = {}
     findings: Findings = Findings()  # since the last report
+
+
+class LackReport(Message, frozen=True):
+    """What a script has missed on a machine that has joined its run without a pool."""
+
+    agents: list[str] = []  # of that machine
+    problem: Annotated[str, Field(max_length=MAX_PROBLEM_LENGTH)] = ""  # why it has no workspace
+    variables: list[str] = []
+    files: list[Name] = []
+    absolute_paths: list[str] = []
 
 
 class WorkspaceChanges(Message, frozen=True):

@@ -63,6 +63,19 @@ class Machine:
     accepts_code: bool = False
     own_token: str = ""  # if it is the pool's machine
 
+    def own_files(self, terms: Terms) -> dict[str, Path]:
+        """Return this machine's copies of the files that it will not receive."""
+        if self.own_token:
+            return {}
+        if self.accepts_code:
+            keys = terms.withheld
+        else:
+            keys = terms.withheld | terms.offered
+        own = dict(own_copies(self.folder, terms.folder, terms, keys))
+        if not self.accepts_code:  # The job may run only the code below this machine's root.
+            own = {name: path for name, path in own.items() if not is_within(name, [terms.root])}
+        return dict(own_copies(self.root, terms.root, terms, keys)) | own
+
 
 @dataclass(frozen=True)
 class Setup:
@@ -145,7 +158,7 @@ class WorkspaceSession:
     def _enter(self, stack: ExitStack) -> Setup:
         machine = self._machine
         terms = Terms.decode(self._request(messages.TERMS).result())
-        own = self._own_copies(terms)
+        own = machine.own_files(terms)
         application = Application(
             visit=self._status.visit,
             own_token=machine.own_token,
@@ -181,19 +194,6 @@ class WorkspaceSession:
         if admission.words or python != sys.executable:
             _prepend(variables, "PATH", [*map(os.path.dirname, (python, sys.executable))])
         return self._setup(terms, admission, python, path, variables)
-
-    def _own_copies(self, terms: Terms) -> dict[str, Path]:
-        machine = self._machine
-        if machine.own_token:
-            return {}
-        if machine.accepts_code:
-            keys = terms.withheld
-        else:
-            keys = terms.withheld | terms.offered
-        own = dict(own_copies(machine.folder, terms.folder, terms, keys))
-        if not machine.accepts_code:  # The job may run only the code below this machine's root.
-            own = {name: path for name, path in own.items() if not is_within(name, [terms.root])}
-        return dict(own_copies(machine.root, terms.root, terms, keys)) | own
 
     def _setup(
         self, terms: Terms, admission: Admission, python: str, path: Path, own: dict[str, str]

@@ -7,7 +7,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -309,13 +309,45 @@ def _stay(code: str, name: str | None, options: LendOptions) -> None:
 def _join_with_gpus(
     endpoint: str, key: Path | JoinKey, name: str | None, options: LendOptions, gpus: Sequence[str]
 ) -> None:
-    from coterie.launch.processes.gpu_agents import join_with_gpus
+    from coterie.launch.processes.gpu_agents import gpu_variables, join_in_children
 
     name = _check_access(endpoint, key, _choose_name(name), options.wait, name is None)
     threads = options.threads or max(1, int(granted_cores()) // len(gpus))
-    arguments = replace(options, all_gpus=False, threads=threads).agent_arguments()
-    if exit_code := join_with_gpus([endpoint, *arguments], key, name, gpus):
+    options = replace(options, all_gpus=False, threads=threads)
+    variables = gpu_variables(name, gpus)
+    _join_in_workspace(endpoint, key, variables, options)
+    if exit_code := join_in_children([endpoint, *options.agent_arguments()], key, variables):
         raise typer.Exit(exit_code)
+
+
+def _join_in_workspace(
+    endpoint: str,
+    key: Path | JoinKey,
+    variables: Mapping[str, Mapping[str, str]],
+    options: LendOptions,
+) -> None:
+    """If the run sends a workspace, run these agents in it and exit.
+
+    A machine that accepts no code only checks its own copies, and then joins as usual.
+    """
+    from coterie.transport.connection.locator import Locator
+    from coterie.transport.control.keys import JoinKey
+
+    key = key if isinstance(key, JoinKey) else JoinKey.read(key)
+    if not Locator.of(endpoint, key).has_workspace:
+        return
+    from coterie.launch.processes.workspace_agents import WorkspaceJoin
+    from coterie.workspaces.node_workspace import node_location
+
+    if node_location():  # This is one of those agents. A lender has put it in the pairing's folder.
+        os.chdir(os.environ["PWD"])
+        return
+    workspace = WorkspaceJoin(endpoint, key, [*variables], options.root)
+    if not options.accept_code:
+        workspace.check_own_copies()
+        return
+    options = replace(options, all_gpus=False, root=Path(), runs=options.runs.absolute())
+    raise typer.Exit(workspace.run([endpoint, *options.agent_arguments()], variables))
 
 
 def _announce_agent_device() -> None:
@@ -341,6 +373,7 @@ def _join_as_agent(
         ahead = partial(_import_ahead, options, "")
         may_rename = name is None
         agent_name = _check_access(endpoint, join_key, agent_name, options.wait, may_rename, ahead)
+        _join_in_workspace(endpoint, join_key, {agent_name: {}}, options)
     arguments = [endpoint, f"--name={agent_name}", f"--beside={beside}", *options.agent_arguments()]
     command = JoinCommand(arguments, join_key)
     files = None

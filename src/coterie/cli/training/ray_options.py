@@ -1,4 +1,4 @@
-"""The options for a run on Ray, which all commands that train with agents have."""
+"""The options for a run on Ray, and for the files and variables that other machines receive."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ class RayOptions:
         list[str] | None,
         typer.Option(
             metavar="PATH",
-            help="A file or folder that Ray's nodes may receive. `.` is the whole project. Can be "
-            "repeated.",
+            help="A file or folder that Ray's nodes or a script's invited machines may receive. "
+            "`.` is the whole project. Can be repeated.",
         ),
     ] = None
     env: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME[=VALUE]",
-            help="A variable that the job has on every Ray node. Can be repeated.",
+            help="A variable that the job has on every machine. Can be repeated.",
         ),
     ] = None
     secret: Annotated[

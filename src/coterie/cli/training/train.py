@@ -36,6 +36,7 @@ from coterie.cli.output import (
     reject_option,
 )
 from coterie.cli.training.data_job import DataOptions, write_data_job
+from coterie.cli.training.named_files import with_named_files
 from coterie.cli.training.ray_options import RayOptions
 from coterie.cli.training.script_arguments import UpCommand as UpCommand
 from coterie.errors import JobError
@@ -490,6 +491,7 @@ def run(
     before the script can stop the script's loop early, but cannot extend it.
 
         coterie run --agents 4 train.py --epochs 10
+        coterie run --invite --input config.json train.py config.json
     """
     with command_output(as_json) as write_output, ExitStack() as stack:
         use_device(options.device)
@@ -505,6 +507,8 @@ def run(
         job = options.settings().with_invitation(options.with_keys(job), overrides)
         job, resume_path = choose_run(job, Path(words[0]), runs, options, write_output)
         job = options.settings().with_earlier_invitation(job, resume_path, overrides)
+        if resume_path is None:
+            job = with_named_files(job, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(job, runs, resume_path, screen, write_output, invite=options.invite)
 

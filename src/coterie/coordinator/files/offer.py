@@ -30,6 +30,7 @@ class RunOffer:
     backup_on: str | None = None
     backup_data: Mapping[str, list[str]] = field(default_factory=dict)  # by job key
     shares_written_files: bool = False
+    workspace: str = ""  # a script's code, inputs and variables, in words
 
     @classmethod
     def of(cls, job: Job) -> RunOffer:
@@ -77,7 +78,9 @@ class RunOffer:
 
     def _phrases(self) -> Iterator[str]:
         yield self.state
-        if self.ships_code and self.code:
+        if self.workspace:
+            yield self.workspace
+        elif self.ships_code and self.code:
             yield f"the code: {_listed(self.code)}"
         if models := self.models.known_names():
             yield f"the pretrained model{'s' * (len(models) > 1)} {_listed(models)}"

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie.config.job import Job
+from coterie.coordinator.failed_joins import stop_awaiting_failed
 from coterie.coordinator.ranks.attempts import check_memory, settle_files, start_attempt
 from coterie.coordinator.ranks.connections import record_dials, settle_connections
 from coterie.coordinator.ranks.failures import find_failure
@@ -120,6 +121,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         run.now_s = now_s
         if run.has_begun and run.job.agents.in_pool:
             run.trained.follow(run.elapsed_s, self._is_waiting_for_agents())
+        if not run.num_attempts:
+            stop_awaiting_failed(run)
         for name in {*run.membership.members, *(run.attempt.ranks if run.attempt else ())}:
             silence_s = now_s - max(run.started_s, run.membership.last_sign_s(name))
             if silence_s > self._silence_limit_s(name):

@@ -98,6 +98,10 @@ class RanksRun(BaseRun):
     def can_relaunch(self) -> bool:
         return not self.has_begun
 
+    def is_training_on(self, name: str) -> bool:
+        attempt = self.attempt
+        return attempt is not None and attempt.first_step_s is not None and name in attempt.ranks
+
     @property
     def is_folder_idle(self) -> bool:
         return self.attempt is None or self.is_done

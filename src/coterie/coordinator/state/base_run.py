@@ -41,6 +41,9 @@ class BaseRun:
         self.num_agents = num_agents
         # The agents that the run starts; None means all.
         self.own_agents: Collection[str] | None = None
+        self.visitors: set[str] = set()  # the remote agents that have tried to take part
+        self.first_left_s: dict[str, float] = {}  # of those that have left before training began
+        self.unawaited: set[str] = set()  # those of them for which the run no longer waits
         self.sample_key: SampleKey | None = None  # of a script
         self.staging_folder: Path | None = None  # where local agents write large files
         self.source_files: Mapping[str, str] = {}  # the user's code, by path
@@ -120,6 +123,8 @@ class BaseRun:
             self.outbox.warn_once(warning)
         agent = AgentRecord(hello, FailureDetector(self.now_s))
         members[hello.name] = agent
+        if self.is_remote(hello.name):
+            self.visitors.add(hello.name)
         event = events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid)
         self.outbox.log(event)
         self.outbox.send(hello.name, self.make_welcome(hello.name, num_files))
@@ -216,6 +221,10 @@ class BaseRun:
         """Whether another machine's files may now replace those that the script has written."""
         return True  # With shared batches, only the main process sends files.
 
+    def is_training_on(self, name: str) -> bool:
+        """Return whether an agent of a script may have contributed to the model."""
+        return name in self.membership.members
+
     def has_final_weights(self, name: str) -> bool:
         """Return whether an agent holds the weights of the run's one model at its end."""
         return False
@@ -251,6 +260,7 @@ class BaseCoordinator(ABC, Generic[RunT]):
 
     def reject(self, name: str, reason: str, now_s: float) -> None:
         """Continue without an agent that has sent an invalid message."""
+        reason = reason.removeprefix(f"{name}: ")  # The events name the agent themselves.
         self.run.expel(name, reason)
         self.handle_loss(name, reason, now_s)
 

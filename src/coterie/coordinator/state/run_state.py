@@ -377,6 +377,9 @@ class Run(BaseRun):
             return self.stop_message_for(name)
         return self.membership.group_message_for(name)
 
+    def is_training_on(self, name: str) -> bool:
+        return self.has_begun and name in self.membership.group.members
+
     def reject_agent(self, name: str, reason: str) -> None:
         """Refuse an agent that cannot take part."""
         self.outbox.send(name, messages.Stop(reason=reason, at_once=True))

@@ -31,9 +31,7 @@ from coterie.engines.ray import placement
 from coterie.engines.ray.actor_errors import failure_reason
 from coterie.engines.ray.cluster_probe import local_cpus
 from coterie.engines.ray.node_agent import AgentLaunchSpec, NodeAgent
-from coterie.engines.ray.node_workspace import ProjectAccess
 from coterie.engines.ray.placement import CPU, SLOW_START_S, AgentPlacement, AgentSlot, Node
-from coterie.engines.ray.project_offer import ProjectOffer
 from coterie.errors import EXIT_REFUSED, JobError
 from coterie.machine.dependencies.patching import patched
 from coterie.machine.dependencies.private_names import require, resolve
@@ -43,6 +41,8 @@ from coterie.machine.processes.parent_process import die_with_parent
 from coterie.transport.control.admission import OWN_KEY_FILE
 from coterie.transport.control.keys import JoinKey
 from coterie.workspaces.inside import EXIT_CANNOT_RUN
+from coterie.workspaces.node_workspace import ProjectAccess
+from coterie.workspaces.project_offer import ProjectOffer
 
 TICK_S, NODE_CHECK_S = 0.2, 1.0  # between two checks of the agents, and of the nodes
 ACTOR_TIMEOUT_S = 2.0  # the wait for an actor to return its agent's process ID

@@ -18,7 +18,6 @@ from pathlib import Path
 import psutil
 
 import coterie
-from coterie.engines.ray.node_workspace import Lacked, NodeWorkspace, ProjectAccess, Start
 from coterie.errors import JoinError
 from coterie.machine.compute.memory_limit import limit_environment
 from coterie.machine.host.identity import user_id
@@ -31,6 +30,7 @@ from coterie.machine.processes.child_process import (
 from coterie.machine.processes.fork_client import FAST_DNS_ENV
 from coterie.machine.processes.python_command import module_command
 from coterie.transport.control.keys import JoinKey
+from coterie.workspaces.node_workspace import Lacked, NodeWorkspace, ProjectAccess, Start
 from coterie.workspaces.plan import workspaces_folder
 
 # The script prints the agent's process ID first, and its exit code last.

@@ -48,7 +48,6 @@ from coterie.config.job import Job, load_job, parse_job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.user_code import check_same_code, remove_sources, write_sources
 from coterie.coordinator.state.back_off import BackOff
-from coterie.engines.ray.node_workspace import node_location, observe_on_node
 from coterie.errors import (
     EXIT_FAILED,
     EXIT_REFUSED,
@@ -94,6 +93,7 @@ from coterie.tracebacks import traceback_of
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner
 from coterie.training.random_state import repeatable
+from coterie.transport.connection.locator import Locator
 from coterie.transport.control.channel import CONNECT_TIMEOUT_S, ControlClient, make_identity
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.keys import JoinKey
@@ -104,6 +104,7 @@ from coterie.transport.data.relay import ServerTransport
 from coterie.transport.fetch.client import FetchClient
 from coterie.workspaces.guard import guard_missing_files
 from coterie.workspaces.inside import Location, observe_job
+from coterie.workspaces.node_workspace import node_location, observe_on_node
 
 NUM_SCRIPT_FAILURES = 5  # A new process forgets its failures, so it always waits as after these.
 SERVING = "serving"  # the kind of job with which a pool welcomes its replicas or stages
@@ -221,6 +222,8 @@ def _join_once(
         files = _receive_files(client, welcome.num_files)
         root = _accept(settings, welcome, client, is_training=True, can_receive=bool(forwarder))
         job = {**welcome.job, "root": str(root.resolve())}
+        if forwarder and job.get("script") and parse_job(job).sends_workspace:
+            _check_workspace(endpoint, key)
         if job.get("script") and (location := Location.current() or node_location()):
             job["script"] = job["script"] | {
                 "args": [*map(location.relocate, job["script"]["args"])]
@@ -244,6 +247,12 @@ def _join_once(
             transports.file_sender.close()
             transports.close()
         client.close()
+
+
+def _check_workspace(endpoint: str, key: JoinKey) -> None:
+    """Refuse to run a script without its inputs, if the run's response about them was lost."""
+    if not (node_location() or Locator.of(endpoint, key).has_workspace):
+        raise JoinError("This machine has not learned which files the script needs. Join again.")
 
 
 def _work_for_pool(

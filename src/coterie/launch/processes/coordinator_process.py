@@ -100,6 +100,7 @@ from coterie.transport.fetch.broker import FetchBroker
 if TYPE_CHECKING:  # A run imports these coordinators only if it needs them.
     from coterie.coordinator.ranks.coordinator import RanksCoordinator
     from coterie.coordinator.separate.coordinator import SeparateCoordinator
+    from coterie.launch.processes.project_service import ProjectService
 
 TICK_S = 0.1
 MIN_PAUSE_S = 1.0  # between two ticks, after which this process was asleep or busy
@@ -129,12 +130,16 @@ class CoordinatorProcess:
     ) -> None:
         self.job = load_job(run_folder / "job.yaml")
         self._offer = RunOffer.of(self.job)
+        self._project = _open_project(self.job, run_folder)
+        if self._project:
+            self._offer = replace(self._offer, workspace=self._project.offer.describe())
         self._run_folder = run_folder
         self._past_events = () if after_model_loss else past_events
         own_names = local_agent_names(self.job) if self.job.engine.kind == "local" else ()
         self._control_server, self._broker = _open_control_server(
             self.job, run_folder, past_events, own_names
         )
+        self._control_server.has_workspace = self.job.sends_workspace
         endpoint = self._control_server.endpoint
         self._recorder = RunRecorder(run_folder, self.job)
         self._agents = create_agents(
@@ -144,7 +149,7 @@ class CoordinatorProcess:
         self._hub = FolderHub(
             Path.cwd(), run_folder, self._recorder.log, lambda: self.coordinator.run.is_folder_idle
         )
-        self._hub.files.is_replaceable = self.job.engine.kind == "ray"
+        self._hub.files.is_replaceable = self.job.engine.kind == "ray" or self.job.sends_workspace
         self._set_coordinator(after_model_loss, self._past_events)
         if self.job.script is not None:
             log = StoredEvents(run_folder / EVENTS_FILE, UNREPLAYED_KINDS)
@@ -200,6 +205,8 @@ class CoordinatorProcess:
                     self._control_server.wait(TICK_S, wakeup_socket)
                     drain(wakeup_socket)
                     self._handle_requests()
+                    if self._project:
+                        self._project.tick(self.coordinator, self._now_s())
                     self._receive_messages()
                     self._handle_exits()
                     self.coordinator.tick(self._now_s())
@@ -270,6 +277,8 @@ class CoordinatorProcess:
             self._hub.finish(lambda: "" if self._recorder.is_interrupted and not is_final else main)
 
     def _offer_files(self) -> None:
+        if self._project:
+            self._project.serve(self._broker)
         if self._offer.shares_written_files:
             self._hub.serve(self._broker)
         if self._offer.shares_samples:
@@ -547,6 +556,14 @@ class CoordinatorProcess:
             # A throttled agent would have no more than its quota if it trained alone.
             account.add_gain(results, {} if self.job.agents.speeds else self._connections.devices)
         return replace(results, samples_lost=counts.num_lost, samples_repeated=counts.num_repeated)
+
+
+def _open_project(job: Job, run_folder: Path) -> ProjectService | None:
+    if not job.sends_workspace:
+        return None
+    from coterie.launch.processes.project_service import ProjectService
+
+    return ProjectService(job, run_folder)
 
 
 def _open_control_server(

@@ -1,4 +1,4 @@
-"""Joins a run with one agent for each of this machine's GPUs."""
+"""Joins a run with agents in child processes, such as one for each of this machine's GPUs."""
 
 from __future__ import annotations
 
@@ -32,10 +32,19 @@ def agent_names(name: str, num_gpus: int) -> list[str]:
     return [name, *(name[: MAX_NAME_LENGTH - len(suffix)] + suffix for suffix in suffixes)]
 
 
-def join_with_gpus(
-    arguments: Sequence[str], key: Path | JoinKey, name: str, gpus: Sequence[str]
+def gpu_variables(name: str, gpus: Sequence[str]) -> dict[str, Mapping[str, str]]:
+    """Return the variables that give each agent its GPU, by the agent's name."""
+    names = agent_names(name, len(gpus))
+    return {each: gpu_environment([gpu]) for each, gpu in zip(names, gpus, strict=True)}
+
+
+def join_in_children(
+    arguments: Sequence[str],
+    key: Path | JoinKey,
+    variables: Mapping[str, Mapping[str, str]],
+    folder: Path | None = None,
 ) -> int:
-    """Run `coterie join` for each GPU until all have ended, and return the first failure's code."""
+    """Run `coterie join` for each name in `variables`, and return the first failure's code."""
     environment = {**os.environ, **addresses_environment()}
     if isinstance(key, Path):
         arguments = [*arguments, f"--key={key}"]
@@ -51,9 +60,8 @@ def join_with_gpus(
 
     earlier = {number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
-        for each, gpu in zip(agent_names(name, len(gpus)), gpus, strict=True):
-            own_environment = environment | gpu_environment([gpu])
-            agents.append(_start([*arguments, f"--name={each}"], own_environment))
+        for name, own in variables.items():
+            agents.append(_start([*arguments, f"--name={name}"], {**environment, **own}, folder))
         if received:  # The signal has come before all agents were started.
             stop(received[0], None)
         codes = [agent.wait() for agent in agents]
@@ -63,6 +71,10 @@ def join_with_gpus(
     return next((shell_exit_code(code) for code in codes if code), 0)
 
 
-def _start(arguments: Sequence[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
+def _start(
+    arguments: Sequence[str], environment: Mapping[str, str], folder: Path | None
+) -> subprocess.Popen[bytes]:
     command = [*JOIN_COMMAND, *arguments]
-    return start_process(command, stops_with_parent=True, env=environment, stdin=subprocess.DEVNULL)
+    return start_process(
+        command, stops_with_parent=True, cwd=folder, env=environment, stdin=subprocess.DEVNULL
+    )

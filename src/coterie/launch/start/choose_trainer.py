@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from coterie.agents.files.from_pretrained import using_backup_models
+from coterie.config.hidden_secrets import hide_values_in
 from coterie.config.installed import check_installed
 from coterie.config.job import Job, Script, load_job, parse_job
 from coterie.config.language_model import LanguageModelSpec
@@ -100,8 +101,9 @@ def launch(
     requests = CallerRequests() if callers_functions(job) else None
     setups = setups and with_space_versions(setups, job)
     with (
-        _with_variables(_ray_variables(job)),
+        _with_variables(_workspace_variables(job)),
         open_run_folder(job, runs, resume, reserved, parent) as run_folder,
+        _hiding_secrets(run_folder),
         using_backup_models(run_folder),
         recording_split(job, run_folder, split),
         comparable_scores(job, run_folder, resume_point, setups),
@@ -187,12 +189,27 @@ def _check_backup(job: Job) -> None:
     portable_job(job, job.root, {})
 
 
-def _ray_variables(job: Job) -> dict[str, str]:
-    if job.engine.kind != "ray":
+def _workspace_variables(job: Job) -> dict[str, str]:
+    if job.engine.kind != "ray" and (job.agents.in_pool or not job.engine.has_workspace):
         return {}
-    from coterie.engines.ray.project_offer import run_variables
+    if job.sends_workspace and not job.agents.ship:
+        raise JobError(
+            "--input, --env and --secret are sent with the job's code, which this run does not "
+            "offer. Use --invite without `agents.ship=false`, or remove them."
+        )
+    from coterie.workspaces.project_offer import run_variables
 
     return run_variables(job)
+
+
+@contextmanager
+def _hiding_secrets(run_folder: Path) -> Iterator[None]:
+    """Remove the values of `--secret` from the logs to which agents write directly."""
+    try:
+        yield
+    finally:
+        for log in run_folder.glob("*.log"):
+            hide_values_in(log)
 
 
 @contextmanager
@@ -253,7 +270,7 @@ def _resolve_auto_values(job: Job) -> Job:
     if job.engine.kind == "ray":
         from coterie.engines.ray.cluster_probe import resolve_ray_job
 
-        _ray_variables(job)  # A missing one is reported before the cluster is contacted.
+        _workspace_variables(job)  # A missing one is reported before the cluster is contacted.
         return resolve_ray_job(job)
     num_local = max(1, len(visible_gpus())) if job.agents.local == "auto" else job.agents.local
     data = job.model_dump(by_alias=True, mode="json")

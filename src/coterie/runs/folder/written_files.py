@@ -40,7 +40,9 @@ SAVING_FILE = "saving"  # beside the records; see `scripts/saving.py`
 SET_ASIDE = "set-aside"
 FILE_TIME_ERROR_NS = 20 * 10**6  # File times lag behind the clock.
 WORKSPACE_VARIABLE = "COTERIE_VISIT"  # names the folder with the state of a queued job's workspace
-NODE_COPY_VARIABLE = "COTERIE_NODE_COPY"  # names the folder around a Ray node's copy of the project
+NODE_COPY_VARIABLE = (
+    "COTERIE_NODE_COPY"  # names the folder around a direct run's copy of the project
+)
 # A folder that is deleted with the job, for what a lent machine prepares from another user's data.
 JOB_CACHE_VARIABLE = "COTERIE_JOB_CACHE"
 WRITER_FILE = "writer"  # appears there once the files of that machine count as the job's

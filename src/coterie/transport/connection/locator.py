@@ -92,6 +92,7 @@ class Locator:
         self.tell: Callable[[str], object] = _print_to_stderr
         self.refused_limit_s = 0.0  # that of the most patient channel
         self.asks_for_addresses = not self.is_direct
+        self.has_workspace = False  # see `ProbeResponse`
         self._told: list[str] = []
         self.has_met = self._is_tunnel = self._was_on_this_machine = False
         self._own_host = self._refused_host = ""  # at the last contact, and at the last refusal
@@ -142,6 +143,7 @@ class Locator:
     def learn(self, response: ProbeResponse) -> None:
         """Remember what the run has told about itself."""
         self.has_met = True
+        self.has_workspace = response.has_workspace
         if _is_local(self.given):  # Whoever uses a tunnel does not want a way around it.
             self._is_tunnel = response.machine_id not in ("", machine_id())
         elif self.asks_for_addresses and response.endpoints:

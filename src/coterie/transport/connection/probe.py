@@ -37,6 +37,7 @@ class ProbeResponse(BaseModel, frozen=True):
     is_federation: bool = False
     endpoints: tuple[str, ...] = ()  # at which the run listens
     machine_id: str = ""
+    has_workspace: bool = False  # whether a machine must fetch files and variables before it joins
     name: str = ""  # for an agent that has asked for one
 
     @field_validator("endpoints")

@@ -445,6 +445,7 @@ class ControlServer:
         self._socket = self._port.socket
         self.port_forwarder = self._port.forwarder
         self.endpoint = self.port_forwarder.endpoint  # host:port
+        self.has_workspace = False  # see `ProbeResponse`
         self._names = AgentNames()
 
     def wait(self, timeout_s: float, wakeup: socket.socket) -> None:
@@ -491,7 +492,11 @@ class ControlServer:
             asked = NameRequest.model_validate_json(request)
             name = self._names.choose(asked.host_name, asked.machine_id)
         response = ProbeResponse(
-            version=version, endpoints=self._port.endpoints(), machine_id=machine_id(), name=name
+            version=version,
+            endpoints=self._port.endpoints(),
+            machine_id=machine_id(),
+            has_workspace=self.has_workspace,
+            name=name,
         )
         return [response.encode()]
 

@@ -1,4 +1,4 @@
-"""Gives an agent on a Ray node the run's files and variables, and observes what it misses."""
+"""Gives a Ray node or a joined machine the run's files and variables, and notes what it misses."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from filelock import FileLock
 
+from coterie.errors import JobError
 from coterie.runs.folder.written_files import NODE_COPY_VARIABLE, key_of
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.fetch.client import FetchClient
@@ -21,7 +22,7 @@ from coterie.workspaces.inside import LOCATION_FILE, Location
 from coterie.workspaces.messages import Admission, Application, Terms, content_digest
 from coterie.workspaces.observer import Observer
 from coterie.workspaces.remote import RemoteWorkspace, Request, own_copies
-from coterie.workspaces.session import job_variables
+from coterie.workspaces.session import Machine, job_variables
 from coterie.workspaces.startup import sitecustomize
 from coterie.workspaces.tree import parents_of, path_of
 
@@ -57,9 +58,16 @@ class Lacked(NamedTuple):
 
 
 class NodeWorkspace:
-    """The agents of one node share the files in `path`, and each keeps its state in `folder`."""
+    """The agents of one node share the files in `path`, and each keeps its state in `folder`.
 
-    def __init__(self, access: ProjectAccess, path: Path, folder: Path) -> None:
+    A Ray node may have the project at the same path. A `machine` that has joined by itself may
+    have it in the folder in which it has joined.
+    """
+
+    def __init__(
+        self, access: ProjectAccess, path: Path, folder: Path, machine: Machine | None = None
+    ) -> None:
+        self._machine = machine
         self._access = access
         self._path = path
         self._folder = folder
@@ -97,15 +105,22 @@ class NodeWorkspace:
 
     def _receive(self, terms: Terms, request: Request) -> tuple[Admission, bool]:
         """Return the admission, and whether the agent works in a copy of the project."""
-        is_shared = all(inode_of(path) == inode for path, inode in self._access.inodes.items())
+        inodes = self._access.inodes
+        is_shared = bool(inodes) and all(inode_of(path) == inodes[path] for path in inodes)
+        accepts_code = self._machine is None or self._machine.accepts_code
         own = {} if is_shared else self._own_files(terms)
         application = Application(
             visit="",
+            accepts_code=accepts_code,
             place="" if is_shared else str(self._path),
             files={key_of(name): content_digest(path) for name, path in own.items()},
             variables={n: key_of(os.environ[n]) for n in terms.variables if n in os.environ},
         )
         admission = Admission.decode(request(messages.ENTER, application.encode()).result())
+        if admission.refusal:
+            raise JobError(admission.refusal)
+        if not accepts_code:  # It has the same inputs, and must not use anything else from the run.
+            return Admission(), False
         # A task writes no files, so it can use this node's own copy, and the data beside that.
         if is_shared or (terms.kind != "script" and terms.offered <= admission.same):
             return admission, False
@@ -117,7 +132,9 @@ class NodeWorkspace:
         return admission, True
 
     def _own_files(self, terms: Terms) -> dict[str, Path]:
-        """Find the project's files that this node has at the same paths."""
+        """Find the project's files that this node has already."""
+        if self._machine is not None:
+            return self._machine.own_files(terms)
         keys = terms.offered | terms.withheld if terms.kind == "script" else terms.offered
         own = {}
         for name in self._access.roots:
@@ -160,7 +177,7 @@ def inode_of(path: str) -> int:
 
 
 def node_location() -> Location | None:
-    """Return the workspace of this process, if it is an agent on a Ray node."""
+    """Return the workspace of this process, if it is an agent of a run without a pool."""
     path = os.environ.get(LOCATION_VARIABLE)
     return _read_location(Path(path)) if path else None
 
@@ -168,8 +185,9 @@ def node_location() -> Location | None:
 def observe_on_node(location: Location) -> None:
     """Log what this agent and the Python processes that it starts look for."""
     if location.watch_variables:
-        folders = [os.path.dirname(sitecustomize.__file__), os.environ["PYTHONPATH"]]
-        os.environ.update(location.watch_variables, PYTHONPATH=os.pathsep.join(folders))
+        folders = [os.path.dirname(sitecustomize.__file__), os.environ.get("PYTHONPATH")]
+        search_path = os.pathsep.join(filter(None, folders))
+        os.environ.update(location.watch_variables, PYTHONPATH=search_path)
         sitecustomize.watch()
 
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from coterie.engines.ray import project_offer
-from coterie.engines.ray.node_workspace import Lacked, NodeWorkspace
-from coterie.engines.ray.project_offer import GIVEN_VARIABLE, ProjectOffer
 from coterie.errors import JobError
 from coterie.launch.start.choose_trainer import script_job
 from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles, new_record, stamp_of
+from coterie.workspaces import project_offer
 from coterie.workspaces.inside import LOCATION_FILE, Location
+from coterie.workspaces.node_workspace import Lacked, NodeWorkspace
 from coterie.workspaces.packages import Packages
+from coterie.workspaces.project_offer import GIVEN_VARIABLE, ProjectOffer
 from coterie.workspaces.startup import sitecustomize
 
 pytestmark = pytest.mark.skipif(os.name == "nt", reason="Ray's agents need a POSIX shell.")

@@ -1,4 +1,4 @@
-"""Offers a run's code, inputs and declared variables to the nodes of a Ray cluster.
+"""Offers a run's code, inputs and declared variables to Ray's nodes or to machines that join.
 
 The workspace's plan decides what may be sent, as in a pool. A direct run has no copy at home, so
 the files come from the project itself, and a script's outputs return as from any joined machine.
@@ -19,7 +19,6 @@ import psutil
 from coterie.config.hidden_secrets import SECRETS_VARIABLE
 from coterie.config.job import Job
 from coterie.config.user_code import called_names, read_sources
-from coterie.engines.ray.node_workspace import Lacked, ProjectAccess, inode_of
 from coterie.errors import JobError
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_folder import first_step_s
@@ -33,6 +32,8 @@ from coterie.workspaces import messages, repository, roles, tree
 from coterie.workspaces.consent import Consent
 from coterie.workspaces.lacks import users_path
 from coterie.workspaces.messages import Admission, Application, Entry, Terms
+from coterie.workspaces.node_workspace import Lacked, ProjectAccess, inode_of
+from coterie.workspaces.offer import NO_CODE
 from coterie.workspaces.packages import find_packages
 from coterie.workspaces.plan import Plan
 from coterie.workspaces.snapshot import frozen_names
@@ -47,7 +48,7 @@ MAX_FILES = 1000  # A larger folder of data is sent or withheld as a whole.
 
 
 def run_variables(job: Job) -> dict[str, str]:
-    """Return the variables that a run on Ray adds to its processes on this machine."""
+    """Return the variables that a run with a workspace adds to its processes on this machine."""
     given = os.environ if job.agents.in_pool else psutil.Process().environ()
     return declared_variables(job) | {GIVEN_VARIABLE: "=".join(given)}
 
@@ -102,6 +103,7 @@ class ProjectOffer:
     def __init__(self, job: Job, run_folder: Path) -> None:
         self._plan = plan_project(job)
         self._run_folder = run_folder.resolve()
+        self._is_on_ray = job.engine.kind == "ray"
         self._variables = declared_variables(job)
         words = (word.rpartition("=")[2] for word in (job.script.args if job.script else ()))
         self._named_paths = [name_of(word) for word in words if os.path.isabs(word)]
@@ -131,29 +133,34 @@ class ProjectOffer:
             text += f"; but not {self._plan.shown(self._withheld)}"
         return text
 
+    def provide(self, broker: FetchBroker) -> None:
+        """Respond to the machines that a broker admits."""
+        broker.provide(messages.TERMS, lambda agent, body: self._terms().encode())
+        broker.provide(messages.ENTER, self._admit)
+        broker.provide(messages.BLOCKS, self._block)
+
     @contextmanager
     def serving(self, host: str) -> Iterator[ProjectAccess]:
         """Respond to nodes on a free port, with encryption, which Ray's own connections lack."""
         keys = CoordinatorKeys.make()
         admitted = admission.Admission(frozenset({keys.join_key.agent_public}))
         with closing(FetchBroker(host, keys, admitted)) as broker:
-            broker.provide(messages.TERMS, lambda agent, body: self._terms().encode())
-            broker.provide(messages.ENTER, self._admit)
-            broker.provide(messages.BLOCKS, self._block)
+            self.provide(broker)
             folders = (Path.cwd(), self._run_folder)
             inodes = {str(folder): inode_of(str(folder)) for folder in folders}
             yield ProjectAccess(broker.address, keys.join_key.text(), self._plan.roots, inodes)
 
     def judge(self, agent: str, lacked: Lacked) -> Iterator[tuple[bool, str]]:
         """Yield whether the run must stop, and a message, for each kind of thing that it missed."""
-        if names := ", ".join(self._unsent_by_agent.pop(agent, ())):
+        place = f"the Ray node of {agent}" if self._is_on_ray else agent
+        if self._is_on_ray and (names := ", ".join(self._unsent_by_agent.pop(agent, ()))):
             # Native code and copies of the environment read variables without leaving a record.
             text = f"A Ray node lacks your values of {names}. Send what the job needs with --env."
             yield False, text
         if names := name_files(lacked.variables):
             text = (
-                f"The job has read the variable {names}, which is missing or different on the Ray "
-                f"node of {agent}. Send it with --env or --secret, or unset it here."
+                f"The job has read the variable {names}, which is missing or different on "
+                f"{place}. Send it with --env or --secret, or unset it here."
             )
             yield bool(_given_variables().intersection(lacked.variables)), text
         _, withheld = self._divide() if lacked.files else ({}, {})
@@ -165,16 +172,16 @@ class ProjectOffer:
                 is_declared = is_within(name, self._plan.inputs)
                 remedy = self._plan.how_to_send if is_declared else "Send it with --input."
                 text = (
-                    f"The script has looked for {self._plan.shown(missed)}, which the Ray node of "
-                    f"{agent} lacks. {remedy}"
+                    f"The script has looked for {self._plan.shown(missed)}, which {place} lacks. "
+                    f"{remedy}"
                 )
                 # Libraries list their output folder whenever they save.
                 is_saving = first_step_s(self._run_folder) and all(map(self._is_result, missed))
                 yield not is_saving, text
         for name in filter(None, map(self._outside_project, lacked.absolute_paths)):
             text = (
-                f"The script has looked for {path_of(name)}, which the Ray node of {agent} lacks. "
-                "Put it on every node, or use a relative path and send it with --input."
+                f"The script has looked for {path_of(name)}, which {place} lacks. "
+                "Put it on every machine, or use a relative path and send it with --input."
             )
             # Libraries also look for their own caches, which a node may lack.
             yield is_within(name, self._named_paths), text
@@ -205,7 +212,10 @@ class ProjectOffer:
         plan = self._plan
         outputs = {plan.name_at(n) for n in self._written.records.all() if self._written.own(n)}
         project = tree.scan_project(plan.roots, MAX_FILES)
-        project = {n: item for n, item in project.items() if n not in outputs}
+        own_folder = [name_of(self._run_folder)]  # A scan recognises it only once it has a log.
+        project = {
+            n: item for n, item in project.items() if not (n in outputs or is_within(n, own_folder))
+        }
         sent, withheld, _ = plan.divide(project)
         return sent, withheld
 
@@ -225,13 +235,15 @@ class ProjectOffer:
             withheld={*map(key_of, withheld)},
             offered={key_of(name) for name, item in sent.items() if item.kind != "folder"},
             folders={key_of(each) for name in sent | withheld for each in parents_of(name)},
-            variables=self._unsent_variables(),
+            variables=[*self._unsent_variables(), *self._variables],
         )
 
     def _admit(self, agent: str, body: bytes) -> bytes:
         node = Application.decode(body)
         sent, withheld = self._divide() if node.place else ({}, {})
         same = {name for name in sent | withheld if self._has_same(node, name)}
+        if not node.accepts_code:
+            return Admission(refusal=self._refusal(node, sent, same)).encode()
         missing = {each for name in withheld.keys() - same for each in parents_of(f"{name}//")}
         missing.update(form for name in self._other_runs() for form in (name, f"{name}/"))
         unsent = self._unsent_variables()
@@ -249,6 +261,16 @@ class ProjectOffer:
             watched=watched,
             required=required,
         ).encode()
+
+    def _refusal(self, node: Application, sent: Tree, same: set[str]) -> str:
+        """Return why a machine that receives nothing cannot run the job with what it has, or ""."""
+        inputs = (
+            n for n, i in sent.items() if i.kind != "folder" and is_within(n, self._plan.inputs)
+        )
+        variables = self._variables.keys() - {SECRETS_VARIABLE}
+        differing = [n for n in variables if node.variables.get(n) != key_of(self._variables[n])]
+        lacking = self._plan.shown({*inputs} - same) or name_files(differing)
+        return lacking and f"It needs the same {lacking}. {NO_CODE}"
 
     def _has_same(self, node: Application, name: str) -> bool:
         with suppress(OSError, KeyError):
