@@ -18,8 +18,8 @@ NETWORK_REMEDY = (
 )
 MEMORY_REMEDY = "Lower --ranks or the script's batch size, or add a machine."
 REMOTE_REMEDY = (
-    "Every machine needs the script's packages and data. To send the data, use "
-    "`coterie.shared_dataset`."
+    "Every machine needs the script's packages and data. To send files, name them with --input. To "
+    "send only samples, use `coterie.shared_dataset`."
 )
 
 
