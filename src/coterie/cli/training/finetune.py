@@ -241,7 +241,7 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
         if self.stages or self.bits or self.rewards or self.teacher or has_pairs:
             # A stage with a limit must not hold libraries that it may not need.
             return split_standby(0 if self.memory else self.agents)
-        has_processes = (self.agents or 0) > 1 or (self.invite and self.agents != 0)
+        has_processes = (self.agents or 0) > 1 or (bool(self.invite) and self.agents != 0)
         has_processes &= granted_cores() > 1  # Otherwise, its imports would delay the invitation.
         return fork_server("language_model") if has_processes else nullcontext()
 

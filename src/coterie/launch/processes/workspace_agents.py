@@ -80,7 +80,9 @@ class WorkspaceJoin:
             os.utime(state)  # Otherwise, it would look abandoned after some days.
         variables, files, paths = workspace.lacked()
         if variables or files or paths:
-            self._send(client, LackReport(variables=variables, files=files, absolute_paths=paths))
+            self._send(
+                client, LackReport(variables=variables, files=files, absolute_paths=[*paths])
+            )
 
     def _send(self, client: FetchClient, report: LackReport) -> None:
         body = report.model_copy(update={"agents": [*self.agents]}).encode()
