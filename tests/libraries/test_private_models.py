@@ -162,6 +162,7 @@ def test_join_withholds_models_unless_an_option_allows_them(option, monkeypatch)
         seen.append((private_models.withholds_models(), settings.entry_points))
 
     monkeypatch.setattr("coterie.launch.processes.agent_process.main", main)
+    monkeypatch.setattr("coterie.cli.machines.join._join_in_workspace", lambda *_: None)
     monkeypatch.setattr("coterie.cli.machines.join._check_access", lambda *args: "ann")
     with FetchChannel() as channel:
         words = ["join", channel.endpoint, "--key", channel.keys.join_key.text(), option]
