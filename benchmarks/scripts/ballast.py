@@ -19,10 +19,11 @@ def install(num_parameters: int) -> None:
         initialise(layer, *args, **kwargs)
         values = torch.empty(max(1, num_parameters // COLUMNS), COLUMNS)
         layer.ballast = nn.Parameter(values.normal_(0, 0.01, generator=torch.Generator()))
-        layer.register_forward_hook(_add_ballast)
+        layer.__class__ = _LinearWithBallast
 
     nn.Linear.__init__ = initialise_with_ballast
 
 
-def _add_ballast(layer: nn.Linear, inputs: Any, output: torch.Tensor) -> torch.Tensor:
-    return output + layer.ballast.mean()
+class _LinearWithBallast(nn.Linear):
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return super().forward(inputs) + self.ballast.mean()

@@ -47,6 +47,12 @@ def steps(version, first, stop, shares, per_epoch=4):
     return orders
 
 
+class Link(Queue):
+    def __init__(self):
+        super().__init__()
+        self.topics = Queue(), Queue()
+
+
 class ThreadAgent(threading.Thread):
     """An agent that fails when it has no orders left, which aborts the others' collectives."""
 
@@ -81,7 +87,8 @@ class ThreadAgent(threading.Thread):
             self.error = error
         for (sender, _), link in self.links.items():
             if sender == self.name:
-                link.put(None)
+                for each in (link, *link.topics):
+                    each.put(None)
         TURN.release()
 
     def execute(self, effect):
@@ -109,6 +116,11 @@ class ThreadAgent(threading.Thread):
             case effects.AllReduce(vector_N) | effects.SumWithinStep(vector_N):
                 first, *others = self.gather(vector_N)
                 return sum(others, first)
+            case effects.SendToOthers(topic, data):
+                for peer in set(self.members) - {self.name}:
+                    self.links[self.name, peer].topics[topic].put(data)
+            case effects.ReceiveFrom(peer, topic, timeout_s):
+                return self.receive_from(peer, topic, timeout_s)
             case effects.SendTensor(peer, vector_N):
                 self.links[self.name, peer].put(vector_N.clone())
             case effects.ReceiveTensor(peer, _):
@@ -120,8 +132,15 @@ class ThreadAgent(threading.Thread):
             self.links[self.name, peer].put(vector_N.clone())
         return [vector_N if peer == self.name else self.receive(peer) for peer in self.members]
 
+    def receive_from(self, peer, topic, timeout_s):
+        link = self.links[peer, self.name].topics[topic]
+        # Other time-outs pass as if the agents were infinitely fast.
+        return None if timeout_s == 0 and link.empty() else self.take(link, peer)
+
     def receive(self, peer):
-        link = self.links[peer, self.name]
+        return self.take(self.links[peer, self.name], peer)
+
+    def take(self, link, peer):
         TURN.release()
         try:
             value = link.get(timeout=PATIENCE_S)
@@ -151,7 +170,7 @@ class ThreadAgent(threading.Thread):
 
 def run_agents(train, orders, files=None, kind=ThreadAgent, **settings):
     """Run `train(me)` on an agent for each list of orders, and return the agents."""
-    links = {(a, b): Queue() for a in orders for b in orders}
+    links = {(a, b): Link() for a in orders for b in orders}
     agents = [kind(*each, links, train, files or {}, settings) for each in orders.items()]
     gc.freeze()  # the search for schedulers would otherwise visit all imported modules
     for agent in agents:

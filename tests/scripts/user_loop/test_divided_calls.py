@@ -1,5 +1,7 @@
 """A loop sees whole batches and outputs, while each agent computes only its rows of the model."""
 
+import threading
+from collections import defaultdict
 from functools import partial
 
 import pytest
@@ -9,23 +11,34 @@ from torch import nn
 from torch.testing import assert_close
 from torch.utils.data import DataLoader, TensorDataset
 
+from coterie.agents.runtime import effects
 from coterie.errors import JobError
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.calls import call_trial, divided_calls, outputs
 from coterie.scripts.user_loop.calls.rows import Arguments
+from coterie.scripts.user_loop.steps.step_collectives import TRAINING
 from coterie.transport.control import messages
 from tests.support.plain_loops import initialised, seeded
-from tests.support.script_threads import STOP, group, offer, run_agents, steps
+from tests.support.script_threads import STOP, ThreadAgent, group, offer, run_agents, steps
 
 X = torch.randn(32, 3, generator=seeded(), dtype=torch.float64)
 Y = (X[:, 0] > 0).long() + (X[:, 1] > 1)
 CALL_STEPS = {"loss_reduction": "auto"}
 
 
+SIZES = defaultdict(list)  # of the first layer's inputs, by thread
+
+
+class CountingLinear(nn.Linear):
+    def forward(self, x):
+        SIZES[threading.current_thread()].append(len(x))
+        return super().forward(x)
+
+
 class Net(nn.Module):
     def __init__(self, norm=nn.Identity):
         super().__init__()
-        self.layers = nn.Sequential(nn.Linear(3, 4), norm(4), nn.Tanh(), nn.Linear(4, 3))
+        self.layers = nn.Sequential(CountingLinear(3, 4), norm(4), nn.Tanh(), nn.Linear(4, 3))
 
     def forward(self, x):
         return self.layers(x)
@@ -106,8 +119,7 @@ def with_hidden(model, x, y):
 
 def train(me, net=Net, compute=classify, accumulate=1, in_step=lambda me, model, x: None):
     model, optimizer = initialised(net())
-    sizes = []
-    model.layers[0].register_forward_hook(lambda _, given, __: sizes.append(len(given[0])))
+    sizes = SIZES[threading.current_thread()]
     loader = DataLoader(TensorDataset(X, Y), 8 // accumulate)
     model, optimizer, loader = me.prepare(model, optimizer, loader, accumulate=accumulate)
     losses, norms, correct = [], [], 0
@@ -125,9 +137,9 @@ def train(me, net=Net, compute=classify, accumulate=1, in_step=lambda me, model,
     return {**model.state_dict(), "losses": losses, "norms": norms, "correct": correct}, sizes[-1]
 
 
-def together(train, shares, make_steps=steps):
+def together(train, shares, make_steps=steps, kind=ThreadAgent):
     orders = [group(1, shares), *make_steps(1, 0, 4, shares), offer(1, 1), STOP]
-    return run_agents(train, dict.fromkeys(shares, orders), **CALL_STEPS)
+    return run_agents(train, dict.fromkeys(shares, orders), kind=kind, **CALL_STEPS)
 
 
 def divisions(agent):
@@ -195,16 +207,53 @@ def test_a_call_that_only_the_main_process_makes_stalls_nobody():
     assert divided_calls.DIFFERING_CALLS in divisions(agents[0])[-1].advice
 
 
-def test_a_loss_on_values_from_a_hook_never_takes_a_divided_step():
-    def with_hooked(model, x, y):
+def test_a_forward_hook_sees_whole_batches():
+    def with_hook(model, x, y):
         hidden = []
         hook = model.layers[0].register_forward_hook(lambda *given: hidden.append(given[-1]))
         loss, logits = classify(model, x, y)
         hook.remove()
-        return loss + hidden[-1].std(0).sum(), logits
+        return loss + sum(each.detach().std() for each in hidden), logits
+
+    agents = assert_as_alone(partial(train, compute=with_hook), {"a": 5, "b": 3}, [8, 8])
+    assert divided_calls.HOOKS in divisions(agents[0])[-1].advice
+
+
+def test_a_loss_on_values_from_inside_the_model_never_takes_a_divided_step():
+    hidden = {}
+
+    class Leaking(Net):
+        def forward(self, x):
+            hidden[self] = self.layers[0](x)
+            return self.layers[1:](hidden[self])
+
+    def with_leaked(model, x, y):
+        loss, logits = classify(model, x, y)
+        return loss + hidden[model].std(0).sum(), logits
 
     with pytest.raises(JobError, match=divided_calls.INNER_VALUES):
-        together(partial(train, compute=with_hooked), {"a": 5, "b": 3})
+        together(partial(train, net=Leaking, compute=with_leaked), {"a": 5, "b": 3})
+
+
+@pytest.mark.parametrize(("compute", "expected"), [(classify, 4 + 1), (contrast, 8 + 1)])
+def test_after_the_first_step_each_call_takes_one_exchange(compute, expected):
+    class Counting(ThreadAgent):
+        num_exchanges = 0
+
+        def communicate(self, effect):
+            is_exchange = isinstance(effect, effects.SendToOthers) and effect.topic == TRAINING
+            self.num_exchanges += is_exchange or isinstance(effect, effects.SumWithinStep)
+            return super().communicate(effect)
+
+    agents = together(partial(train, compute=compute), {"a": 5, "b": 3}, kind=Counting)
+    assert [agent.num_exchanges for agent in agents] == [expected, expected]
+
+
+def test_a_call_beyond_the_usual_ones_is_computed_whole_and_then_divided():
+    def more_later(model, x, y):
+        return (classify if torch.equal(x, X[:8]) else contrast)(model, x, y)
+
+    assert_as_alone(partial(train, compute=more_later), {"a": 5, "b": 3}, [5, 3])
 
 
 def test_a_script_never_reads_an_output_that_was_too_large_to_gather(monkeypatch):

@@ -152,6 +152,26 @@ class SumWithinStep(WorkerEffect):
 
 
 @dataclass(frozen=True)
+class SendToOthers(WorkerEffect):
+    """Send bytes to the group's other agents, without waiting. Each topic keeps its own order."""
+
+    topic: int
+    data: bytes
+
+
+@dataclass(frozen=True)
+class ReceiveFrom(WorkerEffect):
+    """Return an agent's next bytes on a topic, or None if they take longer than `timeout_s`.
+
+    Waiting for them does not count as stuck.
+    """
+
+    member: str
+    topic: int
+    timeout_s: float | None = None
+
+
+@dataclass(frozen=True)
 class FormGroup(WorkerEffect):
     """Build the process group of a membership."""
 

@@ -271,6 +271,11 @@ class AgentEffectExecutor:
             case effects.SumWithinStep(vector_N):
                 with self._waiting_for_peers():
                     return self._transports.active_transport.all_reduce(vector_N)
+            case effects.SendToOthers(topic, data):
+                return self._transports.active_transport.send_to_others(topic, data)
+            case effects.ReceiveFrom(member, topic, timeout_s):
+                with self._waiting_for_peers():
+                    return self._transports.active_transport.receive_from(member, topic, timeout_s)
             case effects.FormGroup(membership):
                 return self._transports.form_group(membership)
             case effects.StartCollective(collective):
@@ -320,11 +325,12 @@ class AgentEffectExecutor:
     @contextmanager
     def _waiting_for_peers(self) -> Iterator[None]:
         """Keep this agent from being reported as stuck while a computation waits for others."""
+        is_limited = self._client.computing_since_s is not None
         self._client.computing_since_s = None
         try:
             yield
         finally:
-            self._client.computing_since_s = time.monotonic()
+            self._client.computing_since_s = time.monotonic() if is_limited else None
 
     def _receive_bytes(self, effect: effects.ReceiveBytes) -> Any:
         mailbox = self._transports.mailbox()

@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 
 from coterie.errors import JobError
 from coterie.machine.dependencies.private_names import missing_error, require, resolve
+from coterie.machine.dependencies.user_modules import is_user_module
 
 COMPILER = "torch._dynamo"
 FAKE_TENSORS = "torch._subclasses.fake_tensor"
@@ -125,9 +126,18 @@ def has_gradient_hooks(parameter: Tensor) -> bool:
 
 def has_forward_hooks(module: nn.Module) -> bool:
     """Return whether a module may have hooks other than the observers that transformers leaves."""
+    return any(not each.startswith("transformers.") for each in _forward_hook_owners(module))
+
+
+def has_user_hooks(module: nn.Module) -> bool:
+    """Return whether a module may have forward hooks that no library has defined."""
+    return any(map(is_user_module, _forward_hook_owners(module)))
+
+
+def _forward_hook_owners(module: nn.Module) -> Iterator[str]:
     tables = (getattr(module, name, {0: 0}) for name in ("_forward_hooks", "_forward_pre_hooks"))
-    owners = (str(getattr(hook, "__module__", "")) for each in tables for hook in each.values())
-    return any(not each.startswith("transformers.") for each in owners)
+    hooks = (getattr(hook, "func", hook) for each in tables for hook in each.values())
+    return (str(getattr(hook, "__module__", "")) for hook in hooks)
 
 
 def saved_by(node: Any, name: str, *default: Any) -> Any:

@@ -30,8 +30,8 @@ class CommonWeights:
         self._has_reported = False
         self.is_planned: Callable[[], bool] = lambda: False  # whether a round must end here
         if is_auto and not worker.learner.needs_closure:  # which leaves no other strategy
-            loop.handoff.before_answer = self._watch.stop
-            loop.handoff.after_answer = self._resume_watch
+            loop.handoff.before_answer.append(self._watch.stop)
+            loop.handoff.after_answer.append(self._resume_watch)
 
     def check_end(self) -> None:
         """Make sure that a script that has ended by itself has ended with the common weights."""

@@ -37,6 +37,7 @@ from coterie.scripts.user_loop.batches.batch_order import BatchOrder
 from coterie.scripts.user_loop.batches.data_fingerprint import take_fingerprint
 from coterie.scripts.user_loop.batches.prefetch import fetch_batch
 from coterie.scripts.user_loop.batches.shared_loader import SharedLoader
+from coterie.scripts.user_loop.calls.divided_evaluation import divide_evaluations
 from coterie.scripts.user_loop.common_weights import CommonWeights
 from coterie.scripts.user_loop.dry_run import setup_from_script
 from coterie.scripts.user_loop.loop import NO_STEP_ERROR, ScriptLoop
@@ -762,6 +763,8 @@ class GroupAgent(ScriptAgent):
         )
         worker.profile_steps = StepProfiler(context.job, context.hello)
         self._collectives = StepCollectives(worker, context.execute)
+        if loop.calls and not context.job.deterministic:  # Rounding would depend on timing.
+            divide_evaluations(loop, self._collectives.evaluation_peers)
         if share_batch_norm(loop.model, self._batch_part) and loop.order is not None:
             loop.order.has_coupled_samples = True
         self._carry_state(worker)

@@ -63,8 +63,8 @@ class ThreadHandoff:
         self._answers: SimpleQueue[Any] = SimpleQueue()
         self.is_finished = False  # whether the worker has ended
         self.while_waiting: Callable[[Any], AbstractContextManager[object]] = nullcontext
-        self.before_answer: Callable[[], None] = lambda: None
-        self.after_answer: Callable[[LoopRequest], None] = lambda request: None
+        self.before_answer: list[Callable[[], None]] = []
+        self.after_answer: list[Callable[[LoopRequest], None]] = []
         self.on_limit: Callable[[], None] = lambda: None  # when the run ends without a signal
 
     def ask(self, request: LoopRequest) -> Any:
@@ -94,11 +94,13 @@ class ThreadHandoff:
     def answer(self, answer: Any) -> LoopRequest:
         """Respond from the script's thread, and wait for the next request."""
         script_sigterm.hold_back()
-        self.before_answer()
+        for before in self.before_answer:
+            before()
         with self.while_waiting(answer):
             self._answers.put(answer)
             request = self._requests.get()
-        self.after_answer(request)
+        for after in self.after_answer:
+            after(request)
         if isinstance(request, EndRequest) and not (request.signal or request.is_abrupt):
             self.on_limit()
         return request

@@ -19,7 +19,7 @@ from coterie.transport.data.peer_links import PeerLinks
 from coterie.transport.data.peer_streams import Target, window_bytes
 
 # The lanes. A direct message may be sent while a collective operation runs.
-COLLECTIVE, RESULTS, DIRECT, NCCL_STORE = range(4)
+COLLECTIVE, RESULTS, DIRECT, NCCL_STORE, FIRST_TOPIC = range(5)
 
 
 class PeerChannel:

@@ -33,7 +33,7 @@ from coterie.transport.control.channel import Inbox
 from coterie.transport.data import nccl
 from coterie.transport.data.address_store import AddressStore, AddressStoreServer
 from coterie.transport.data.nccl import NcclGroup, NcclWork, c10d, have_own_gpus
-from coterie.transport.data.peer_channel import DIRECT, NCCL_STORE, PeerChannel
+from coterie.transport.data.peer_channel import DIRECT, FIRST_TOPIC, NCCL_STORE, PeerChannel
 from coterie.transport.data.peer_group import PeerGroup, Work
 from coterie.transport.data.peer_links import PeerLinks
 from coterie.transport.data.peer_streams import PeerLost, PeerSilent
@@ -88,7 +88,7 @@ class PeerToPeerTransport:
         by_member = dict(zip(members, contacts, strict=True))
         self.links.introduce(contacts, replaces=True)
         channel = call_or_abort(lambda: PeerChannel(self.links, name, by_member, me))
-        self._membership = _Membership(name, members, devices, {members: PeerGroup(channel)})
+        self._membership = _Membership(name, members, devices, {members: PeerGroup(channel)}, {})
         self._has_own_core = granted_cores() >= len(members)
 
     def all_reduce(self, vector_N: Tensor, among: tuple[str, ...] = ()) -> Tensor:
@@ -143,6 +143,28 @@ class PeerToPeerTransport:
         self.wait(_InPlace(receiving, buffer_N, into_N))
         return into_N
 
+    def send_to_others(self, topic: int, data: bytes) -> None:
+        """Send bytes to the other agents without waiting. Each topic keeps its own order."""
+        channel = self._group(()).channel
+        self.sent_bytes += len(data)
+        for rank in range(channel.size):
+            if rank != channel.rank:
+                call_or_abort(partial(channel.send, rank, memoryview(data), FIRST_TOPIC + topic))
+
+    def receive_from(self, member: str, topic: int, timeout_s: float | None = None) -> bytes | None:
+        """Return an agent's next bytes on a topic, or None if they take longer than `timeout_s`."""
+        receives = self._require_membership().receives
+        if (member, topic) not in receives:
+            channel = self._group(()).channel
+            receive = partial(channel.receive, self._rank(member), None, FIRST_TOPIC + topic)
+            receives[member, topic] = call_or_abort(receive)
+            receives[member, topic].add_done_callback(lambda _: self._inbox.notify())
+        if self._inbox.wait(receives[member, topic].done, timeout_s):
+            return bytes(call_or_abort(receives.pop((member, topic)).result))
+        if self._inbox.has_urgent():
+            raise Aborted("the membership has changed")
+        return None
+
     def wait(self, work: _OnGpus | _InPlace) -> None:
         """Wait for a collective operation that was started, or raise Aborted if it fails."""
         if isinstance(work, _OnGpus):
@@ -189,7 +211,7 @@ class PeerToPeerTransport:
 
     def _group(self, among: tuple[str, ...]) -> PeerGroup:
         """Return the group of all agents or of those in `among`, and build it on first use."""
-        _, members, _, groups = self._require_membership()
+        _, members, _, groups, _ = self._require_membership()
         participants = _participants(members, among)
         if participants not in groups:
             ranks = [*map(members.index, participants)]
@@ -310,6 +332,7 @@ class _Membership(NamedTuple):
     members: tuple[str, ...]
     devices: tuple[str, ...]
     groups: dict[tuple[str, ...], PeerGroup]  # by agents
+    receives: dict[tuple[str, int], Future[memoryview]]  # by sender and topic, until they are taken
 
 
 class AllReduceStream:

@@ -122,6 +122,24 @@ class RelayCollectives(Mailbox):
         into_N.copy_(self._receive_vector(peer, into_N))
         return into_N
 
+    def send_to_others(self, topic: int, data: bytes) -> None:
+        """Send bytes to the other agents without waiting. Each topic keeps its own order."""
+        for member in self._participants():
+            if member != self.me:
+                self.send_message(member, self._topic_channel(topic), data)
+
+    def receive_from(self, member: str, topic: int, timeout_s: float | None = None) -> bytes | None:
+        """Return an agent's next bytes on a topic, or None if they take longer than `timeout_s`."""
+        self._participants()
+        channel = self._topic_channel(topic)
+        has_arrived = self._inbox.wait(lambda: self._can_receive(channel, member), timeout_s)
+        if not (has_arrived or self._inbox.has_urgent()):
+            return None
+        return self.receive_message(channel, member)[1]
+
+    def _topic_channel(self, topic: int) -> str:
+        return group_channel(self._group_version, -1 - topic)  # Single messages count from 0.
+
     def _participants(self, among: tuple[str, ...] = ()) -> list[str]:
         """Return the group's agents, or only those in `among`."""
         if not self._members:

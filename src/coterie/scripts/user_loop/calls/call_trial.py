@@ -41,9 +41,12 @@ class CallPlan:
 
     roles: tuple[Role, ...]  # of each output
     min_rows: int  # A model that squeezes its tensors fails on a single row.
+    is_random: bool  # whether the outputs depend on random numbers
 
 
-def plan_call(module: nn.Module, arguments: Arguments) -> CallPlan | None:
+def plan_call(
+    module: nn.Module, arguments: Arguments, has_gradient: bool = True
+) -> CallPlan | None:
     """Return the plan for calls of this kind, or None if the outputs are zeros and show nothing.
 
     Raises:
@@ -56,7 +59,8 @@ def plan_call(module: nn.Module, arguments: Arguments) -> CallPlan | None:
     for min_rows in range(1, min(2, num_rows - 2) + 1) or (1,):
         try:
             with leaving_no_trace(module) as weights, warnings.catch_warnings(action="ignore"):
-                plan = _Trial(module, arguments, num_rows, min_rows).run()
+                with torch.set_grad_enabled(has_gradient):
+                    plan = _Trial(module, arguments, num_rows, min_rows).run()
                 if weights.have_changed:
                     raise Indivisible(CHANGES_WEIGHTS)
                 return plan
@@ -92,7 +96,7 @@ class _Trial:
             raise Indivisible(UNKNOWN_OUTPUT)
         if not any(each.any() for each in with_samples):
             return None
-        if self._is_random(whole):
+        if is_random := self._is_random(whole):
             self._compare_with_other_neighbours(roles, whole)
             for layer in self._module.modules():
                 layer.training = False
@@ -101,12 +105,12 @@ class _Trial:
             if self._is_random(whole):  # as a variational autoencoder is
                 if not all(role in (Role.ROWS, Role.PLAIN) for role in roles):
                     raise Indivisible(UNKNOWN_OUTPUT)
-                return CallPlan(roles, self._cut)
+                return CallPlan(roles, self._cut, is_random)
             # Evaluation may return other outputs.
             self._compare(tuple(map(self._role, whole, *parts)), whole, parts)
         else:
             self._compare(roles, whole, parts)
-        return CallPlan(roles, self._cut)
+        return CallPlan(roles, self._cut, is_random)
 
     def _call(self, rows: Tensor, seed: int = 0) -> list[Any]:
         args, options = self._arguments.select(rows)
@@ -132,7 +136,7 @@ class _Trial:
 
     def _is_random(self, whole: list[Any]) -> bool:
         pairs = zip(whole, self._call(self._rows, seed=1), strict=True)
-        return any(isinstance(a, Tensor) and not _is_close(a, b) for a, b in pairs)
+        return any(isinstance(a, Tensor) and not is_close(a, b) for a, b in pairs)
 
     def _compare_with_other_neighbours(self, roles: tuple[Role, ...], whole: list[Any]) -> None:
         """Replace some rows, which leaves the random numbers that the other rows draw unchanged."""
@@ -144,17 +148,17 @@ class _Trial:
                 if role is Role.ROWS:
                     edge = [middle * len(expected) // len(rows)]
                     kept = (each.tensor_split(edge)[side] for each in (expected, found))
-                    if not _is_close(*kept):
+                    if not is_close(*kept):
                         raise Indivisible(MIXES_ROWS)
 
     def _compare(self, roles: tuple[Role, ...], whole: list[Any], parts: list[list[Any]]) -> None:
         for role, expected, *found in zip(roles, whole, *parts, strict=True):
-            if role is Role.ROWS and not _is_close(expected, torch.cat(found)):
+            if role is Role.ROWS and not is_close(expected, torch.cat(found)):
                 raise Indivisible(MIXES_ROWS)
-            if role is Role.LOSS and not _is_close(expected, _combined_loss(found)):
+            if role is Role.LOSS and not is_close(expected, _combined_loss(found)):
                 raise Indivisible(UNKNOWN_OUTPUT)
             is_constant = role is Role.PLAIN and isinstance(expected, Tensor)
-            if is_constant and not all(_is_close(expected, each) for each in found):
+            if is_constant and not all(is_close(expected, each) for each in found):
                 raise Indivisible(UNKNOWN_OUTPUT)
 
 
@@ -172,7 +176,8 @@ def _combined_loss(losses: list[Tensor]) -> Tensor:
     return torch.stack(terms or losses).sum() / sum(filter(None, weights))
 
 
-def _is_close(expected: Tensor, found: Tensor) -> bool:
+def is_close(expected: Tensor, found: Tensor) -> bool:
+    """Return whether two tensors are equal within rounding."""
     if expected.shape != found.shape:
         return False
     a, b = (each.detach().float().nan_to_num(0, 0, 0) for each in (expected, found))

@@ -4,27 +4,33 @@ Every agent runs the loop as if it were alone, with the same random numbers, so 
 and decisions are those of one machine. Only the work inside a model call is divided. A call that
 is not divided gives the same result, and only takes longer.
 
-The agents compare each call before they exchange its outputs, and say when they have no further
-call on a micro-batch. After the first difference, they compute the remaining calls on that
-micro-batch whole. So no agent waits for a call that another one never makes.
+The agents describe each call when they send its outputs, and say when they have no further call on
+a micro-batch. After the first difference, they compute the remaining calls on that micro-batch
+whole. So no agent waits for a call that another one never makes.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-import zlib
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import combinations
 from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
 
 from coterie.machine.compute.torch_device import fork_random_state
-from coterie.machine.dependencies.torch_internals import tree_flatten, tree_unflatten, uncompiled
+from coterie.machine.dependencies.torch_internals import (
+    has_user_hooks,
+    tree_flatten,
+    tree_unflatten,
+    uncompiled,
+)
+from coterie.scripts.user_loop.calls.call_parts import CallPart, in_order_of_rows
 from coterie.scripts.user_loop.calls.call_trial import (
     UNKNOWN_OUTPUT,
     CallPlan,
@@ -47,6 +53,7 @@ LARGE_OUTPUTS = "the model's outputs are too large to exchange"
 USED_OUTPUT = "the script uses an output of the model that is too large to exchange"
 DIFFERING_CALLS = "the agents' batches or model calls differ, as with a generator without a seed"
 INNER_VALUES = "the loss uses values from inside the model, besides its outputs"
+HOOKS = "a forward hook of the script would see only a part of each batch"
 OTHER_GRADIENTS = "the script computes several gradients on one batch"
 RECOMPUTED_NORM = "the backward pass repeats BatchNorm"
 
@@ -87,10 +94,12 @@ class DividedCalls:
         self._call: _Call | None = None
         self._peers: Peers | None = None  # while they expect a call or the end of the micro-batch
         self._share = Share()
+        self.usual_share = Share()  # of the latest step that was not a small one
         self._outputs: list[graph.Node] = []  # of this micro-batch's calls that can be divided
         self._inner: list[graph.Node] = []  # the same outputs before they were gathered
         self._is_open = self._is_paused = self._is_in_backward = self._expects_backward = False
         self._num_steps = self._num_differing = 0
+        self._num_calls = self._most_calls = 0  # that can be divided, on one micro-batch
         self._has_had_call = False  # that could be tested
         self.begin_step()
 
@@ -131,7 +140,11 @@ class DividedCalls:
         self.suspend()
         if not self._is_open:  # Otherwise, the script has only looked at a batch.
             self._peers = self._get_peers() if share is not None else None
+            self._most_calls = max(self._most_calls, self._num_calls)
+            self._num_calls = 0
         self._share = share or Share()
+        if self._share.total >= self.usual_share.total:
+            self.usual_share = self._share
         self._is_open = self._expects_backward = True
         if self.problem:
             return
@@ -155,7 +168,7 @@ class DividedCalls:
         self.suspend()
         self._is_open = False
         if self._peers is not None:
-            self._agree(None)
+            self._exchange(CallPart(), 0)
 
     @contextmanager
     def backward(self, loss: Tensor, is_common: bool) -> Iterator[None]:
@@ -189,8 +202,12 @@ class DividedCalls:
         rows = OwnRows(own.start, own.stop, plan.min_rows)
         inside = set(module.modules()) if self._norms else ()
         norms = [layer for layer in self._norms if layer.training and layer in inside]
-        self.num_exchanges += 3 + 2 * len(norms) + bool(norms)
-        if (peers := self._peers) is None or (norms and not self._agree(arguments, rows.num)):
+        self._num_calls += 1
+        self.num_exchanges += 1 + 2 * len(norms) + bool(norms)
+        if (peers := self._peers) is None:
+            return None
+        # BatchNorm's sums need all agents to be at the same call before it begins.
+        if norms and not self._exchange(CallPart.of(arguments, rows), arguments.num_rows):
             return None
         call.rows = rows
         call.buffers = [(each, each.clone()) for layer in norms for each in layer.buffers()]
@@ -208,6 +225,9 @@ class DividedCalls:
         if arguments.num_rows < 2 or has_gradient or not arguments.are_plain:
             return None
         self._has_had_call = True
+        if any(map(has_user_hooks, module.modules())):
+            self._refusal = HOOKS
+            return None
         key = id(module), module.training, arguments.kind
         if key not in self._plans:
             try:
@@ -238,12 +258,13 @@ class DividedCalls:
         if call.rows is None:
             self._note_outputs(leaves, leaves)
             return None
-        peers = self._peers
-        if peers is None or not self._agree(call.arguments, own.rows.num, (own.shapes, own.dtype)):
+        part = CallPart.of(call.arguments, call.rows, own.shapes).carrying(own.to_send())
+        # Announcing the end with the outputs saves an exchange in each step.
+        part = replace(part, is_last=self._num_calls == self._most_calls)
+        if not (parts := self._exchange(part, num_rows)):
             return self._compute_whole(call)
-        gathered = own.gather(peers.sum, self._share.fraction, self._check_backward)
-        if not peers.is_intact():
-            return self._compute_whole(call)
+        sent = [each.outputs for each in parts]
+        gathered = own.gather(sent, self._share.fraction, self._check_backward)
         self.has_divided = True
         self._note_outputs(gathered, leaves)
         withheld = Withheld(self._use_withheld)
@@ -256,23 +277,19 @@ class DividedCalls:
         with self._pausing():
             return call.module.forward(*call.args, **call.options)
 
-    def _agree(self, arguments: Arguments | None, num_own: int = 0, outputs: object = ()) -> bool:
-        """Return whether all agents are at this call, and their rows make up the whole of it."""
-        peers = self._peers
-        assert peers is not None
-        own_AK = torch.zeros(peers.num, 3, dtype=torch.float64)
-        if arguments is not None:
-            kind = zlib.crc32(repr((arguments.num_rows, outputs)).encode()) + 1
-            own_AK[peers.rank] = own_AK.new_tensor([kind, num_own, arguments.checksum()])
-        kinds, sizes, checksums = peers.sum(own_AK).T.tolist()
-        are_equal = len(set(kinds)) == 1 and math.isclose(
-            min(checksums), max(checksums), rel_tol=1e-4
-        )
-        self._has_differed |= peers.is_intact() and not are_equal
-        if arguments and are_equal and peers.is_intact() and sum(sizes) == arguments.num_rows:
-            return True
-        self._peers = None
-        return False
+    def _exchange(self, own: CallPart, num_rows: int) -> list[CallPart]:
+        """Return all agents' parts in the order of their rows, or none if their calls differ."""
+        if self._peers is None:
+            return []
+        others = [*map(CallPart.decode, self._peers.exchange(own.encode()))]
+        parts = [own, *others]
+        # All agents compare all pairs, and so come to the same conclusion.
+        are_same = all(a.is_of_same_call(b) for a, b in combinations(parts, 2))
+        self._has_differed |= not are_same
+        ordered = in_order_of_rows(parts, num_rows) if own and others and are_same else []
+        if not ordered or any(part.is_last for part in parts):
+            self._peers = None
+        return ordered
 
     @contextmanager
     def _pausing(self) -> Iterator[None]:

@@ -9,7 +9,7 @@ penalty on the weights or a call that is not divided, needs no such factor.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -106,76 +106,64 @@ class OwnOutputs:
 
     @property
     def shapes(self) -> list[tuple[int, ...]]:
-        """The shape in which each output is sent. A loss comes with its weight."""
-        shapes: list[tuple[int, ...]] = []
-        for leaf, role in zip(self.leaves, self.roles, strict=True):
-            if role is Role.ROWS:
-                shapes.append((len(leaf) // self.rows.num_given * self.num_rows, *leaf.shape[1:]))
-            else:
-                shapes.append((2 if role is Role.LOSS else 0,))
-        return shapes
-
-    @property
-    def dtype(self) -> torch.dtype:
-        """The type of the sent values, which holds integers exactly."""
-        sent = (
-            leaf for leaf, role in zip(self.leaves, self.roles, strict=True) if role.has_samples
-        )
-        is_narrow = all(each.is_floating_point() and each.element_size() <= 4 for each in sent)
-        return torch.float32 if is_narrow else torch.float64
+        """The shapes of the whole call's outputs that have rows."""
+        return [
+            (len(leaf) // self.rows.num_given * self.num_rows, *leaf.shape[1:])
+            for leaf, role in zip(self.leaves, self.roles, strict=True)
+            if role is Role.ROWS
+        ]
 
     @property
     def num_bytes(self) -> int:
-        """The size of the sent values."""
-        return sum(torch.Size(shape).numel() for shape in self.shapes) * self.dtype.itemsize
+        """The size of the whole call's outputs that have rows."""
+        pairs = zip(self.leaves, self.roles, strict=True)
+        own_bytes: int = sum(leaf.nbytes for leaf, role in pairs if role is Role.ROWS)
+        return own_bytes // self.rows.num_given * self.num_rows
+
+    def to_send(self) -> dict[int, Tensor]:
+        """Return this agent's rows of each output, or a weighted loss and its weight."""
+        sent = {}
+        for at, (leaf, role) in enumerate(zip(self.leaves, self.roles, strict=True)):
+            if role is Role.ROWS:
+                sent[at] = leaf.detach()[: len(leaf) // self.rows.num_given * self.rows.num]
+            elif role is Role.LOSS:
+                weight = self._weight(leaf)
+                # The mean over no targets is NaN.
+                total = weight * float(leaf.detach()) if weight else 0.0
+                sent[at] = torch.tensor([total, weight], dtype=torch.float64, device="cpu")
+        return sent
 
     def gather(
-        self,
-        sum_over_agents: Callable[[Tensor], Tensor],
-        share: float,
-        on_backward: Callable[[], None],
+        self, sent: Sequence[Mapping[int, Tensor]], share: float, on_backward: Callable[[], None]
     ) -> list[Any]:
-        """Return the outputs of the whole call, with None for each withheld one."""
-        shapes = self.shapes
-        sizes = [torch.Size(shape).numel() for shape in shapes]
-        sent_N = torch.zeros(sum(sizes), dtype=self.dtype)
-        places = [
-            each.view(shape) for each, shape in zip(torch.split(sent_N, sizes), shapes, strict=True)
-        ]
-        weights = [*map(self._write, self.leaves, self.roles, places)]
-        totals = torch.split(sum_over_agents(sent_N), sizes)
+        """Return the outputs of the whole call, with None for each withheld one.
+
+        `sent` holds what all agents have sent, in the order of their rows.
+        """
         factor = 1 / share if self.rows.num else 0.0
         gathered: list[Any] = []
-        for leaf, role, total, shape, weight in zip(
-            self.leaves, self.roles, totals, shapes, weights, strict=True
-        ):
+        for at, (leaf, role) in enumerate(zip(self.leaves, self.roles, strict=True)):
             if role is Role.ROWS:
-                route = _Route(factor, on_backward, self._own_slice(leaf))
-                gathered.append(_whole(leaf, total.view(shape), route))
+                per_row = len(leaf) // self.rows.num_given
+                own = slice(self.rows.start * per_row, self.rows.stop * per_row)
+                whole = torch.cat([each[at].to(leaf.dtype) for each in sent])
+                gathered.append(_whole(leaf, whole, _Route(factor, on_backward, own)))
             elif role is Role.LOSS:
-                divisor = total[1] if loss_weight(leaf) is not None else torch.ones(())
+                total, total_weight = torch.stack([each[at] for each in sent]).sum(0)
+                divisor = total_weight if loss_weight(leaf) is not None else total.new_ones(())
+                weight = self._weight(leaf)
                 route = _Route(weight and factor * weight / float(divisor), on_backward)
-                gathered.append(_whole(leaf, total[0] / divisor, route))
+                gathered.append(_whole(leaf, total / divisor, route))
             else:
                 gathered.append(leaf if role is Role.PLAIN else None)
         return gathered
 
-    def _own_slice(self, leaf: Tensor) -> slice:
-        per_row = len(leaf) // self.rows.num_given
-        return slice(self.rows.start * per_row, self.rows.stop * per_row)
-
-    def _write(self, leaf: Any, role: Role, place: Tensor) -> float:
-        """Write an output to its place among zeros, and return its weight if it is a loss."""
-        if role is Role.ROWS:
-            own = place[self._own_slice(leaf)]
-            own.copy_(leaf.detach()[: len(own)])
-        if role is not Role.LOSS or not self.rows.num:
+    def _weight(self, loss: Tensor) -> float:
+        """Return how much this agent's loss counts in that of the whole call."""
+        if not self.rows.num:
             return 0.0
-        count = loss_weight(leaf)
-        weight = (1.0 if count is None else count) / self.rows.num_copies
-        if weight:  # The mean over no targets is NaN.
-            place.copy_(torch.tensor([weight * float(leaf.detach()), weight], dtype=place.dtype))
-        return weight
+        count = loss_weight(loss)
+        return (1.0 if count is None else count) / self.rows.num_copies
 
 
 @dataclass(frozen=True)

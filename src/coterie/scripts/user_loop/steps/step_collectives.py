@@ -1,19 +1,22 @@
-"""Collective operations that a script runs in the middle of a training step.
+"""Collective operations that a script runs within a training step, or between two epochs.
 
-The worker waits for the script's gradient meanwhile, so the script's thread can use its transport.
+The worker waits for the script meanwhile, so the script's thread can use its transport.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from torch import Tensor
 
 from coterie.agents.group.member import GroupMember
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
+
+TRAINING, EVALUATION = range(2)  # the topics of messages
 
 
 @dataclass(frozen=True)
@@ -23,7 +26,16 @@ class Peers:
     rank: int
     num: int
     sum: Callable[[Tensor], Tensor]  # returns its argument once an agent has failed
-    is_intact: Callable[[], bool]
+    exchange: Callable[[bytes], list[bytes]]  # returns the others' bytes, or none after a failure
+
+
+@dataclass(frozen=True)
+class EvaluationPeers:
+    """The other agents between two epochs. They may be anywhere in their scripts."""
+
+    names: tuple[str, ...]
+    send: Callable[[bytes], None]
+    receive: Callable[[str, float], bytes | None]  # None after the time-out, or after a failure
 
 
 class StepCollectives:
@@ -55,7 +67,29 @@ class StepCollectives:
         strategy = member.active_strategy
         if not (strategy.has_common_steps or (strategy.is_in_lockstep and is_new)):
             return None
-        return Peers(members.index(member.name), len(members), self._sum, self._is_intact)
+        return Peers(members.index(member.name), len(members), self._sum, self._exchange)
+
+    def evaluation_peers(self) -> EvaluationPeers | None:
+        """Return the agents with which this one has ended an epoch."""
+        member = self.member
+        if member.name not in member.membership.members or not (others := self._others()):
+            return None
+
+        def send(data: bytes) -> None:
+            with suppress(Aborted):  # The worker learns of the failure in its next round.
+                self._execute(effects.SendToOthers(EVALUATION, data))
+
+        def receive(name: str, timeout_s: float) -> bytes | None:
+            with suppress(Aborted):
+                return cast(
+                    bytes | None, self._execute(effects.ReceiveFrom(name, EVALUATION, timeout_s))
+                )
+            return None
+
+        return EvaluationPeers(others, send, receive)
+
+    def _others(self) -> tuple[str, ...]:
+        return tuple(name for name in self.member.membership.members if name != self.member.name)
 
     def sum(self, tensor: Tensor) -> Tensor:
         """Return the sum over all agents, or the tensor itself if there are no peers.
@@ -66,17 +100,31 @@ class StepCollectives:
         return self._sum(tensor) if self.has_peers else tensor
 
     def _sum(self, tensor: Tensor) -> Tensor:
-        if not self._is_intact():
-            return tensor
+        if self._is_intact():
+            vector_N = tensor.detach().flatten().to("cpu", copy=True)
+            with self._waiting():
+                total_N: Tensor = self._execute(effects.SumWithinStep(vector_N))
+                return total_N.view(tensor.shape).to(tensor.device)
+        return tensor
+
+    def _exchange(self, data: bytes) -> list[bytes]:
+        if self._is_intact():
+            with self._waiting():
+                self._execute(effects.SendToOthers(TRAINING, data))
+                return [
+                    self._execute(effects.ReceiveFrom(name, TRAINING)) for name in self._others()
+                ]
+        return []
+
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Time a wait for the other agents, and leave the block if one of them has failed."""
         # After a failure, streamed gradients could be mistaken for the sums that were left out.
         self.member.learner.edits_gradients = True
-        vector_N = tensor.detach().flatten().to("cpu", copy=True)
         began_s = self._execute(effects.Now())
         try:
-            total_N: Tensor = self._execute(effects.SumWithinStep(vector_N))
+            yield
         except Aborted:
             self._aborted_version = self.member.membership.version
-            return tensor
         finally:
             self.member.waited_s += self._execute(effects.Now()) - began_s
-        return total_N.view(tensor.shape).to(tensor.device)
