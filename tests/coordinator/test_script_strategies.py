@@ -6,6 +6,7 @@ import pytest
 
 from coterie.coordinator.decisions.replanning import usable_strategies
 from coterie.coordinator.user_scripts import restore_division
+from coterie.planner.exact import is_exact
 from coterie.runs.log import events
 from coterie.sync.parser import parse
 from coterie.transport.control.messages import BatchDivision, Scores, WeightsUsed
@@ -15,11 +16,11 @@ from tests.support.coordinator_harness import SCRIPT_JOB
 JOB = {**SCRIPT_JOB, "script": {**SCRIPT_JOB["script"], "order": "loader"}}
 
 
-def start(harness, past=(), strategy="auto", **stated):
+def start(harness, past=(), strategy="auto", num_train=3_200, bytes_per_s=100.0, **stated):
     """Start a script on links that are too slow for anything but local steps."""
     h = harness(**JOB | {"strategy": strategy}, agents={"local": 3, "use_all": True})
-    h.default_sample_s, h.num_train, h.num_script_epochs = 0.005, 3_200, 100
-    h.bytes_per_s = dict.fromkeys(map(frozenset, combinations(h.names, 2)), 100.0)
+    h.default_sample_s, h.num_train, h.num_script_epochs = 0.005, num_train, 100
+    h.bytes_per_s = dict.fromkeys(map(frozenset, combinations(h.names, 2)), bytes_per_s)
     restore_division(h.run, past)
     for name in h.names:
         h.send_hello(name)
@@ -55,6 +56,12 @@ def test_the_first_rounds_have_one_step_and_only_the_plan_speaks_of_an_approxima
     assert first["every"] == 1 < last["every"]
     assert "only approximates" in str(h.events_of("decision")[0]["reasons"])
     assert not any(map(h.events_of, ("approximate", "note", "warning")))
+
+
+def test_a_script_stays_exact_if_approximating_would_save_only_seconds(harness):
+    h = start(harness, num_train=256, bytes_per_s=1000.0)
+    assert is_exact(parse(h.events_of("block")[0]["strategy"]))
+    assert "and saves 5 s" in h.run.planning.decisions[0].reasons[-1]
 
 
 def test_a_script_with_several_optimizers_takes_common_steps(harness):

@@ -26,7 +26,7 @@ OPTIONS = {
     "killed": ("--agents", 3, *USE_ALL),
 }
 FAULTS = ("resume", "killed")
-# `auto` often approximates for such tiny models, and only an exact run shows small errors.
+# An exact run shows small errors even where `auto` would approximate.
 CELLS = (*OPTIONS, "three-exact", "resume-exact", "killed-exact")
 # These cells are not slow tests.
 ON_EVERY_CHANGE = {"quickstart-one", "imagenet-one", "lightning_module-three-exact"}

@@ -19,6 +19,7 @@ from coterie.world import Decision, World
 PLAIN_MEANS = (Reduce(), Reduce(transport="server"))
 MAX_SILENT_GAP = 0.02  # of the held-out loss
 MIN_SCRIPT_GAIN = 0.5  # relative goodput for which `auto` changes how a script optimises
+MIN_SCRIPT_SAVING_S = 5.0  # that this must also save, because a short wait is not worth a result
 
 
 def is_exact(strategy: Strategy) -> bool:
@@ -38,21 +39,24 @@ def decide_exactly(world: World, layout: Layout, number: int, cause: str) -> Dec
     return replace(decision, reasons=(first, *decision.reasons[1:]))
 
 
-def prefer_exact(best: Decision, layout: Layout) -> Decision:
+def prefer_exact(best: Decision, layout: Layout, num_samples: float) -> Decision:
     """Replace a script's plan with an exact one, unless that would be much slower.
 
     A script's steps, schedule and early stopping were tuned on one machine. It does not train for
     longer to make up for an approximate strategy, and so it would end with a worse model.
+    `num_samples` is the number that the script is known to train on in all.
     """
     exact = decide_exactly(best.world, layout, best.number, best.cause)
     gain = best.chosen.goodput_per_s / exact.chosen.goodput_per_s - 1
-    if gain >= MIN_SCRIPT_GAIN:
+    saving_s = num_samples / exact.chosen.goodput_per_s - num_samples / best.chosen.goodput_per_s
+    if gain >= MIN_SCRIPT_GAIN and saving_s >= MIN_SCRIPT_SAVING_S:
         return best
     if gain <= 0:
         return exact
     reason = (
-        f"{best.chosen.strategy} is predicted to gain {gain:.0%}, but `auto` uses an approximate "
-        f"strategy for a script only if it gains at least {MIN_SCRIPT_GAIN:.0%}."
+        f"{best.chosen.strategy} is predicted to gain {gain:.0%} and to save {saving_s:.1f} s, but "
+        "`auto` uses an approximate strategy for a script only if it gains at least "
+        f"{MIN_SCRIPT_GAIN:.0%} and saves {MIN_SCRIPT_SAVING_S:.0f} s."
     )
     return replace(exact, reasons=(*exact.reasons, reason))
 

@@ -112,6 +112,19 @@ def test_all_members_send_and_receive_at_once(group: list[Peer], shift: int) -> 
     assert [vector_N[0].item() for vector_N in received] == [(i - shift) % 3 for i in range(3)]
 
 
+def test_bytes_keep_the_order_of_their_topic_also_after_a_time_out(group: list[Peer]) -> None:
+    ann, bob, cy = (peer.transport for peer in group)
+    assert bob.receive_from("ann", 0, timeout_s=0.0) is None
+    for topic, data in ((1, b"other"), (0, b"first"), (0, bytes(300_000))):
+        ann.send_to_others(topic, data)
+    for receiver in (bob, cy):
+        found = [receiver.receive_from("ann", topic) for topic in (0, 0, 1)]
+        assert found == [b"first", bytes(300_000), b"other"]
+    ann.leave()
+    with pytest.raises(Aborted):
+        bob.receive_from("ann", 0)
+
+
 def test_some_members_can_synchronise_without_the_others(group: list[Peer]) -> None:
     ann, bob, cy = group
     some = ("ann", "cy")

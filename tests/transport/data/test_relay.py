@@ -471,6 +471,17 @@ def test_empty_and_strided_vectors_are_supported(network: Network) -> None:
     network.each(peers, synchronise)
 
 
+def test_bytes_keep_the_order_of_their_topic_also_after_a_time_out(network: Network) -> None:
+    ann, bob = peers = network.peers(2)
+    network.form(peers)
+    assert bob.receive_from(ann.me, 0, timeout_s=0.0) is None
+    for topic, data in ((1, b"other"), (0, b"first"), (0, b"second")):
+        ann.send_to_others(topic, data)
+    network.each(peers, lambda peer, rank: peer.all_reduce(torch.ones(1)))
+    found = [bob.receive_from(ann.me, topic) for topic in (0, 0, 1)]
+    assert found == [b"first", b"second", b"other"]
+
+
 def test_arguments_are_not_changed(network: Network) -> None:
     peers = network.peers(2)
     network.form(peers)

@@ -218,7 +218,11 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
     best = choices.decide(world, run.layout, number, cause, usable_strategies(run), must_wait)
     best = prefer_all_timed(best)
     is_still_exact = not (run.planning.is_approximate or _optimizer_needs(run)[0])
-    return prefer_exact(best, run.layout) if run.job.script and is_still_exact else best
+    if not (run.job.script and is_still_exact):
+        return best
+    # A script that states no length may end with the current epoch.
+    num_begun = (run.progress.ledger.next_epoch + 1) * world.num_train
+    return prefer_exact(best, run.layout, max(num_begun, world.num_steps * world.batch))
 
 
 def _needs_common_rounds(run: Run) -> bool:
