@@ -93,13 +93,8 @@ def compared(settings: Settings) -> Settings:
 
     >>> compared({"name": "a", "task.columns.0.name": "age", "task.columns.0.type": "number"})
     {'task.columns.age': 'number'}
-    >>> compared({"start_from": "runs/chat", "task.adapter": "chat-4dae4698411a"})
-    {}
     """
     kept = {key: value for key, value in settings.items() if not NOT_COMPARED.fullmatch(key)}
-    if "start_from" in settings:  # The adapter is then a copy of the parent's.
-        kept.pop("task.adapter", None)
-        kept.pop("task.adapter_revision", None)
     for key, name in settings.items():
         if column := COLUMN_NAME.fullmatch(key):
             kept[f"task.columns.{name}"] = settings.get(f"task.columns.{column[1]}.type", "")

@@ -41,14 +41,17 @@ class RunFacts:
             settings = {}
         scores = [*all_scores(folder).values()]
         best = scores[0] if len(scores) == 1 else None
+        held_out = held_out_key(folder, settings, best.metric) if best else None
+        if (parent := read_parent(folder)) is not None:  # Its adapter is a copy of the parent's.
+            settings = {k: v for k, v in settings.items() if not k.startswith("task.adapter")}
         return cls(
             overview_of(folder),
             (earlier.history if earlier else RunHistory()).caught_up(folder / EVENTS_FILE),
             settings,
-            read_parent(folder),
+            parent,
             str(read_scoring(folder).get(TRAINING_DATA, "")),
             best,
-            held_out_key(folder, settings, best.metric) if best else None,
+            held_out,
         )
 
     @property
