@@ -6,7 +6,6 @@ import hashlib
 import json
 import os
 import secrets
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -20,6 +19,7 @@ from coterie.machine.compute.gpu_use import YIELD_ABOVE
 from coterie.machine.files.file_locks import lock
 from coterie.machine.host.identity import config_folder, machine_id
 from coterie.migrations.pairings import migrate_pairing
+from coterie.runs.folder.liveness import file_age_s
 from coterie.transport.control.keys import write_secret
 from coterie.transport.pairing.codes import Code
 from coterie.transport.pairing.exchange import Hex, Identity
@@ -144,7 +144,7 @@ class PairingStore:
 
     def _is_busy(self, pairing: StoredPairing) -> bool:
         with suppress(OSError):
-            return time.time() < (self.folder / f"{pairing.id}.busy").stat().st_mtime + BUSY_S
+            return file_age_s(self.folder / f"{pairing.id}.busy") < BUSY_S
         return False
 
     def _by_path(self) -> dict[Path, StoredPairing]:
