@@ -1,4 +1,8 @@
-"""The rows of `tests/serving/test_delivered_models.py` that need transformers."""
+"""The rows of `tests/serving/test_delivered_models.py` that need transformers.
+
+DPO, GRPO and distillation are in `test_evaluate_objectives.py`. Encoder-decoders, detectors and
+classifiers of texts are in `test_finetune_tasks.py`.
+"""
 
 import json
 from pathlib import Path
@@ -15,11 +19,16 @@ from tests.support.delivered import (
     Rows,
     best_metrics,
     check_row,
+    spoil_delivered_models,
     train,
     write_images,
     write_rows,
 )
 from tests.support.llm.chats import byte_tokenizer, chat, transformers, write
+from tests.support.llm.post_training import DISTILLATION, GRPO
+from tests.support.llm.post_training import root as root
+from tests.support.llm.post_training import threads as threads
+from tests.support.llm.post_training import train as train_job
 
 SIZES = {"hidden_size": 64, "intermediate_size": 64, "num_attention_heads": 2}
 MAX_LENGTH = 96
@@ -120,3 +129,23 @@ def test_a_quantised_base(chats, bits):
 @pytest.mark.processes
 def test_a_split_model(chats):
     check_row("chats", finetune("--agents 2 --stages 2"), chats)
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        {"train": "chats.jsonl"},
+        pytest.param({"train": "chats.jsonl", "stages": 2}, marks=pytest.mark.slow),
+        pytest.param({"train": "chats.jsonl", "bits": 4, "stages": 1}, marks=pytest.mark.slow),
+        pytest.param({"dpo": {}, "stages": 2}, marks=pytest.mark.slow),
+        pytest.param({"grpo": GRPO | {"temperature": 0.5}}, marks=pytest.mark.slow),
+        pytest.param({"distillation": DISTILLATION}, marks=pytest.mark.slow),
+    ],
+    ids=["sft", "split", "quantised", "dpo", "grpo", "distillation"],
+)
+def test_a_language_model_fails_only_while_its_model_differs(root, threads, task):
+    write(root, *({"messages": chat(f"{n}?", "Yup")} for n in range(8)))
+    with spoil_delivered_models():
+        result = train_job(root, task, until={"steps": 1})
+    assert (result.exit_code, "gives other outputs" in result.summary["error"]) == (1, True)
+    assert train_job(root, task, result.folder, until={"steps": 2}).exit_code == 0

@@ -22,6 +22,7 @@ from coterie.training.job_setup import setup_from_job
 from coterie.types import Batch
 from tests.libraries.task_models import SIZES, TEXTS, bert, t5, yolos
 from tests.libraries.tiny_models import save_with_words, transformers
+from tests.support.delivered import spoil_delivered_models
 from tests.support.llm.finetuning import finetune
 from tests.support.simulate import simulate
 from tests.support.simulated_jobs import world
@@ -57,7 +58,12 @@ def written_job(arguments):
 def test_an_encoder_becomes_a_classifier_of_transformers(labels):
     bert()
     pd.DataFrame({"text": TEXTS, "label": labels, "leak": labels}).to_csv("rows.csv", index=False)
-    train("base rows.csv --max-length 64" + " --objective classification" * (labels is LABELS))
+    options = " --objective classification" * (labels is LABELS)
+    scores = train(f"base rows.csv --max-length 64 --validation rows.csv{options}")
+    name = "test_loss" if options else "rmse"
+    printed = {**scores, "rmse": -scores.get("negative_rmse", 0)}[name]
+    evaluated = coterie.evaluate("run", "rows.csv", step="latest")[name]
+    assert evaluated == pytest.approx(printed, rel=1e-5)
     rows = coterie.predict("run", "rows.csv", step="latest")
     wanted = transformers.pipeline("text-classification", "out")(TEXTS, truncation=True)
     found = [row.get("probability") or row["output"] for row in rows]
@@ -107,6 +113,18 @@ def test_a_detector_reproduces_its_score_and_its_boxes():
     rows = coterie.predict("run", "coco/val2017", step="latest", use={"threshold": 0})
     wanted = transformers.pipeline("object-detection", "out")("coco/val2017/0.png", threshold=0)
     assert (rows[0]["objects"], wanted[0]["label"]) == (wanted, "犬")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("save", "data"),
+    [(bert, "rows.csv --objective classification"), (t5, "rows.csv"), (yolos, "coco")],
+)
+def test_a_run_fails_if_its_delivered_model_differs(save, data):
+    save()
+    with spoil_delivered_models():
+        summary, _ = finetune("--agents=1", "--steps=1", arguments=f"base {data}")
+    assert "gives other outputs" in summary["error"]
 
 
 @pytest.mark.parametrize(("save", "data"), [(t5, "rows.csv"), (yolos, "coco")])

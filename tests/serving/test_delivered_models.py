@@ -1,17 +1,22 @@
 """The model that a user receives reproduces the score that was printed.
 
 Each test is a row of the table, and `tests/support/delivered.py` has the columns. The rows that
-need transformers are in `tests/libraries/test_delivered_models.py`.
+need transformers are in `tests/libraries/test_delivered_models.py`, and those of policies in
+`test_delivered_policies.py`. `test_delivery_check.py` tests the check with which each run ends.
 """
 
+import json
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 import yaml
 
 import coterie
+from tests.stages.threads import use_threads
+from tests.support.commands import coterie as run
 from tests.support.delivered import (
     CLASSES,
     Images,
@@ -88,6 +93,17 @@ def head():
 
 def net():
     return nn.Sequential(*trunk(), head())
+
+
+class Deep(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first = nn.Linear(192, 16)
+        self.blocks = nn.Sequential(nn.Linear(16, 16), nn.Linear(16, 16))
+        self.last = head()
+
+    def forward(self, inputs):
+        return self.last(self.blocks(self.first(inputs)))
 """
 
 
@@ -109,10 +125,14 @@ def own_task(name, model, **options):
     return task
 
 
-def train_own(task, **keys):
+def write_own(task, **keys):
     optimizer = {"call": "torch.optim:Adam", "with": {"lr": 0.02}}
     job = {"name": "own", "task": task, "optimizer": optimizer, "batch": 8, "best": "test_loss"}
     Path("own.yaml").write_text(yaml.safe_dump({**job, "until": {"epochs": 12}, **keys}))
+
+
+def train_own(task, **keys):
+    write_own(task, **keys)
     return train("train own.yaml")
 
 
@@ -147,6 +167,80 @@ def test_images():
     write_images("held", is_rare=True)
     summary = train("train photos --validation held --epochs 12 --set best=test_loss")
     check_row("photos", best_metrics(summary), Images("held"))
+
+
+def test_a_recommender():
+    rng = np.random.default_rng(0)
+    users, items = np.divmod(rng.permutation(150 * 150)[:3000], 150)
+    ratings = rng.normal(size=150)[users] + rng.normal(size=150)[items] + rng.normal(size=3000) / 3
+    lines = [*map("u{},i{},{:.2f}".format, users, items, ratings)]
+    Path("rows.csv").write_text("\n".join(["user,item,rating", *lines[:2900]]))
+    Path("held.csv").write_text("\n".join(["user,item,rating", *lines[2900:], "u999,i1,0.5"]))
+    printed = train(f"{TABLE} --label rating --epochs 3")["best"][0]["metrics"]
+    assert "factors" in Path("rows.yaml").read_text()
+    check_row("rows", printed, Rows("held.csv", "rating"), without=GRAPHS)
+
+
+def test_a_forecast():
+    days = np.datetime64("2024-01-01") + np.arange(120)
+    sales = 50 + 9 * (np.arange(120) % 7) + np.random.default_rng(0).normal(size=120)
+    Path("rows.csv").write_text("\n".join(["day,sales", *map("{},{:.2f}".format, days, sales)]))
+    summary = command("train rows.csv --label sales --forecast 7 --epochs 3")
+    printed = -summary["best"][0]["metrics"]["negative_rmse"]
+    assert command("evaluate rows rows.csv")["rmse"] == pytest.approx(printed, rel=1e-4)
+
+
+def test_a_run_that_starts_from_another():
+    write_rows("age", "price", "city", "day", "answer")
+    train(f"{TABLE} --label answer --epochs 1")
+    summary = train("train rows.yaml --from rows --epochs 12")
+    check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES), without=GRAPHS)
+
+
+def test_a_federation():
+    write_rows("age", "price", "city", "day", "answer")
+    command(f"{TABLE} --label answer --dry-run")
+    job = yaml.safe_load(Path("rows.yaml").read_text())
+    job = {key: job[key] for key in ("name", "task", "optimizer", "batch")}
+    job |= {"federation": {"guests": 2}, "until": {"rounds": 12}, "best": "test_loss"}
+    Path("rows.yaml").write_text(yaml.safe_dump(job))
+    summary = train("federate rows.yaml --simulate")
+    check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES), without=GRAPHS)
+
+
+def test_a_split_model(monkeypatch):
+    use_threads(monkeypatch)
+    summary = train_own({**own_task("cats", "Deep"), "blocks": "blocks", "stages": 2}, agents=2)
+    check_row("own", best_metrics(summary), Images("cats-held"), without=GRAPHS)
+
+
+SCRIPT = """
+import torch, coterie, zoo
+
+model = zoo.linear()
+optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
+me = coterie.join()
+loader = torch.utils.data.DataLoader(zoo.rows(), batch_size=8)
+model, optimizer, loader = me.prepare(model, optimizer, loader)
+loss = torch.nn.functional.cross_entropy
+for epoch in me.epochs(4):
+    for inputs, targets in loader:
+        optimizer.zero_grad()
+        loss(model(inputs), targets).backward()
+        optimizer.step()
+    inputs, targets = zoo.rows(1).tensors
+    me.score(accuracy=(model(inputs).argmax(1) == targets).double().mean().item())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_script():
+    sensors_task()
+    Path("own.py").write_text(SCRIPT)
+    printed = json.loads(run("run --json own.py").stdout.splitlines()[-1])["best"][0]["value"]
+    found = command("evaluate own held.csv --model zoo:linear --use classes=['0','1']")
+    assert found["accuracy"] == pytest.approx(printed, rel=1e-5)
 
 
 def test_a_resumed_run():
@@ -292,16 +386,19 @@ class Noisy(nn.Linear):
 """
 
 
-def train_on_sensors(model="linear", agents=1, **task):
-    """Train on rows without a transform, and write the held-out ones into held.csv."""
+def sensors_task(model="linear", **task):
+    """Return a task on rows without a transform, and write the held-out ones into held.csv."""
     Path("zoo.py").write_text(SENSORS)
     import zoo
 
     lines = (",".join(map(str, [*x.tolist(), int(y)])) for x, y in zoo.rows(1))
     Path("held.csv").write_text("\n".join(["a,b,c,d,label", *lines]))
     test = {"call": "zoo:rows", "with": {"seed": 1}}
-    task = {"model": f"zoo:{model}", "train": "zoo:rows", "test": test, **task}
-    return train_own(task, until={"epochs": 2}, agents=agents)
+    return {"model": f"zoo:{model}", "train": "zoo:rows", "test": test, **task}
+
+
+def train_on_sensors(model="linear", **task):
+    return train_own(sensors_task(model, **task), until={"epochs": 2})
 
 
 @pytest.mark.parametrize("is_recorded", [True, False])
@@ -328,8 +425,9 @@ def test_preprocessing_of_numbers_outside_the_dataset(key, is_recorded):
     "agents", [1, pytest.param(2, marks=[pytest.mark.slow, pytest.mark.processes])]
 )
 def test_state_that_no_checkpoint_holds(agents):
-    summary = train_on_sensors("Annealed", agents)
-    assert "gives other outputs" in " ".join(summary["screen"].split())
+    write_own(sensors_task("Annealed"), until={"epochs": 2}, agents=agents)
+    summary = json.loads(run("train own.yaml --json", 1).stdout.splitlines()[-1])
+    assert "gives other outputs" in summary["error"]
     with pytest.raises(Refused, match="Register that state as a buffer"):
         command("evaluate own held.csv")
     found = command("evaluate own held.csv --model zoo:restored")

@@ -17,7 +17,9 @@ import json
 import re
 import urllib.request
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -30,6 +32,7 @@ from typer.testing import CliRunner
 import coterie
 from coterie.cli import app
 from coterie.cli.models.serve_options import ServeOptions
+from coterie.serving.loading import delivery
 from tests.support.http_server import serving
 
 TOLERANCE = 2e-6  # relative to the score, if that exceeds 1
@@ -95,6 +98,23 @@ def check_row(run, printed, held_out, *, refused=None, without=()):
         if column in refused or not np.max(differences) <= TOLERANCE:
             wrong[column] = found
     assert not wrong, f"The run has printed {printed}, but delivers {wrong}."
+
+
+@contextmanager
+def spoil_delivered_models():
+    """Give other weights to the models that the checks of runs in this process build."""
+    differs = delivery._differs
+
+    def spoiled(build):
+        module = build()
+        for parameter in module.parameters():
+            parameter.data = parameter.data + torch.randn_like(parameter)
+        return module
+
+    with patch.object(
+        delivery, "_differs", lambda *given: differs(*given[:2], partial(spoiled, given[2]))
+    ):
+        yield
 
 
 @contextmanager

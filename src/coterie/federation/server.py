@@ -30,6 +30,7 @@ from coterie.runs.log import events
 from coterie.runs.log.event_text import join_some
 from coterie.runs.log.plan_text import variant_names
 from coterie.runs.recorder import RunEnd, RunRecorder
+from coterie.serving.loading.delivery import check_delivery
 from coterie.sync.codecs import Pack
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tracebacks import traceback_of
@@ -174,6 +175,8 @@ class FederatedRun:
             self._evaluate()
         self._save()
         run.await_space()
+        if reason != INTERRUPTED:  # Saving has given the owner's model the last weights.
+            check_delivery(run.folder, self._owner.task, self._owner.trainer.model)
         link_fields = link.round_fields()
         if reason != INTERRUPTED and not run.write_error:
             with suppress(_Stopped):

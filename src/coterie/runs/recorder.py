@@ -44,6 +44,7 @@ from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, CheckpointWriter
 from coterie.runs.checkpoints.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.runs.checkpoints.file_data import FileData
+from coterie.runs.folder.delivery import NOT_REPRODUCED, is_undeliverable
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.parent import read_parent
@@ -360,8 +361,8 @@ class RunRecorder:
     ) -> RunEnd:
         """Log the summary and the `stopped` event.
 
-        A run also fails if its last checkpoint or some of its events could not be written. On a
-        full disk, it first waits for space.
+        A run also fails if its last checkpoint or some of its events could not be written, or if
+        its delivered model differs from the trained one. On a full disk, it first waits for space.
 
         Args:
             reason: The limit that was reached, or `INTERRUPTED`.
@@ -375,6 +376,9 @@ class RunRecorder:
         self._is_running = False
         if self.write_error and not failure:
             failure = self.write_error
+            self.log(events.Error(text=failure))
+        if reason != INTERRUPTED and not failure and is_undeliverable(self.folder):
+            failure = NOT_REPRODUCED
             self.log(events.Error(text=failure))
         if reason == INTERRUPTED and (text := unsaved_steps_warning(saved, self._num_steps)):
             self.warn(text)

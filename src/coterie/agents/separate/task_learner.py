@@ -125,6 +125,11 @@ class TaskStudent:
         return self.data_epoch + self.position / len(self._train_indices)
 
     @property
+    def trained_task(self) -> IndexedTask:
+        """The task that has built the model."""
+        return self._learner.task
+
+    @property
     def model(self) -> nn.Module:
         return self._learner.model
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from coterie.agents.runtime import effects
 from coterie.agents.separate.agent import SeparateAgent
+from coterie.agents.separate.task_learner import TaskStudent
 from coterie.config.job import Job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.coordinator.progress_watch import train_watched
@@ -32,6 +33,7 @@ from coterie.runs.folder.run_folder import ResumePoint, RunRefused
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.recorder import RunEnd, RunRecorder
+from coterie.serving.loading.delivery import check_delivery
 from coterie.training.learner import LearnerSetup
 from coterie.transport.control.messages import SERVER, Heartbeat, Hello
 
@@ -77,6 +79,9 @@ def train_separate_tasks(
         _warn_of_unused_store(job, run)
         engine.run()
         reason = state.stop_reason or state.reached_limit()
+        if reason != INTERRUPTED and not state.failure:
+            for name, student in engine.students().items():
+                check_delivery(run.folder, student.trained_task, student.model, name)
         return run.finish(reason, state.summary(), state.failure)
 
     end = train_watched(run, agent_names[0], train, engine.save_sent_states)
@@ -141,10 +146,16 @@ class SeparateTasksEngine:
         self.update_store = MemoryUpdateStore(max_age_s=age_s, clock=lambda: self.now_s)
         self._agents: dict[str, _ClockedAgent] = {}
         self._agent_names = tuple(agent_names)
+        self._separate_agents: list[SeparateAgent] = []
 
     def stop(self, reason: str) -> None:
         """Save and stop before the next computation. This never interrupts a decision."""
         self._stop_reason = reason
+
+    def students(self) -> dict[str, TaskStudent]:
+        """Return the learners that the agents hold, by name."""
+        slots = (each for agent in self._separate_agents for each in agent.slots.items())
+        return {name: slot.student for name, slot in slots}
 
     def save_sent_states(self) -> None:
         """Save the last states that the tasks have sent, without waiting for newer ones."""
@@ -191,6 +202,7 @@ class SeparateTasksEngine:
         separate_agent = SeparateAgent(
             self.job, hello, *store_args, self._setups, hello.device, self._probe_clock(name)
         )
+        self._separate_agents.append(separate_agent)
         self._agents[name] = _ClockedAgent(name, separate_agent.run_loop(), self.now_s)
         self.coordinator.receive(name, hello, self.now_s)
 

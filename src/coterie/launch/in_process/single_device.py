@@ -26,7 +26,6 @@ from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.file_data import FileData, copy_parts
 from coterie.runs.epoch_record import EpochRecord
-from coterie.runs.folder.delivery import NOT_REPRODUCED, is_checked, is_undeliverable
 from coterie.runs.limits import (
     INTERRUPTED,
     NOT_EVALUATED,
@@ -36,6 +35,7 @@ from coterie.runs.limits import (
 )
 from coterie.runs.log import events
 from coterie.runs.recorder import MemoryEvents, RunEnd, RunRecorder
+from coterie.serving.loading.delivery import check_delivery
 from coterie.tasks.kept_environments import close_environments
 from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
 from coterie.training.optimizer_state import followed_by, learning_rate_of
@@ -151,19 +151,12 @@ class SingleDeviceRun:
         if not run.is_interrupted:
             self.learner.hooks.finish()
         run.log_written(wait=True)
-        if not run.is_interrupted and is_checked(self.job):
-            self._check_delivery()
+        if not run.is_interrupted:
+            check_delivery(run.folder, self.learner.task, self.learner.model)
         self._log_progress()
         summary = self._summary(time.process_time() - began_cpu_s)
         run.log(events.Outcome(decision=1, achieved_per_s=summary.per_s))
         return run.finish(self._stop_reason(), summary)
-
-    def _check_delivery(self) -> None:
-        from coterie.serving.loading.delivery import check_delivery
-
-        check_delivery(self.run.folder, self.learner.task, self.learner.model)
-        if is_undeliverable(self.run.folder):
-            self.run.warn(NOT_REPRODUCED)
 
     def _end_callbacks(self) -> bool:
         """End the Keras callbacks, and return whether they have changed the weights."""

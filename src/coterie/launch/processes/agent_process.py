@@ -75,8 +75,8 @@ from coterie.machine.limits.input_workers import limit_input_workers
 from coterie.machine.limits.resources import granted_cores
 from coterie.machine.network.addresses import address_towards, format_host_port
 from coterie.machine.processes.parent_process import ProcessWatchdog
-from coterie.runs.folder.delivery import is_checked
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
+from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log.event_text import describe_reason, printable
 from coterie.scripts.agent_folder import AgentFolder
 from coterie.scripts.ranks.agent import RankAgent, RankHosting
@@ -86,6 +86,7 @@ from coterie.scripts.suspension import prepare_suspension, terminate_script
 from coterie.scripts.user_loop.group_agent import ScriptContext
 from coterie.scripts.user_loop.main_module import become_script
 from coterie.scripts.user_loop.script import run_script
+from coterie.serving.loading.delivery import check_delivery
 from coterie.tasks.building.allowed_calls import EVERY_MODULE, check_calls, check_entry_points
 from coterie.tasks.datasets.passes import seeded_rng
 from coterie.tasks.sharing.loading import is_remote_agent
@@ -372,7 +373,8 @@ def _run_job(
                 context = replace(context, retry=joined.relauncher.retry)
             return _run_script(context, joined.relauncher), False
         if job.has_separate_tasks:
-            return _checked_end(client, run_separate_agent(job, hello, transports, execute)), False
+            reason = run_separate_agent(job, hello, transports, execute, checked_run)
+            return _checked_end(client, reason), False
         worker = _make_worker(learner or _build_learner(job), hello, files, sender, client)
     except (AgentFailed, AgentRefused):
         raise
@@ -391,9 +393,7 @@ def _run_job(
     if worker.failure is not None and is_disk_full(worker.failure):
         raise worker.failure
     reason = _checked_end(client, reason)
-    if checked_run and is_checked(job) and not (worker.should_rejoin or worker.failure):
-        from coterie.serving.loading.delivery import check_delivery
-
+    if checked_run and reason != INTERRUPTED and not (worker.should_rejoin or worker.failure):
         check_delivery(checked_run, worker.learner.task, worker.learner.model)
     return reason, worker.should_rejoin
 
@@ -650,7 +650,11 @@ class UpdateStoreConnection:
 
 
 def run_separate_agent(
-    job: Job, hello: Hello, transports: AgentTransports, execute: Execute
+    job: Job,
+    hello: Hello,
+    transports: AgentTransports,
+    execute: Execute,
+    checked_run: Path | None = None,
 ) -> str:
     """Train until the coordinator says to stop, and return its reason."""
     connection = UpdateStoreConnection(job.knowledge, transports.connect_to_server, hello.name)
@@ -659,6 +663,10 @@ def run_separate_agent(
             job, hello, connection.update_store, connection.configure, device=best_device()
         )
         agent.file_sender = transports.file_sender
-        return run_effects(agent.run_loop(), execute)
+        reason = run_effects(agent.run_loop(), execute)
+        if checked_run and reason != INTERRUPTED:
+            for name, slot in agent.slots.items():
+                check_delivery(checked_run, slot.student.trained_task, slot.student.model, name)
+        return reason
     finally:
         connection.close()

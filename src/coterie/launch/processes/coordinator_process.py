@@ -68,11 +68,6 @@ from coterie.runs.checkpoints.staged_files import (
     cleared_staging_folder,
     is_staging,
 )
-from coterie.runs.folder.delivery import (
-    NOT_REPRODUCED,
-    is_checked,
-    is_undeliverable,
-)
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.requests import take_request
@@ -256,17 +251,16 @@ class CoordinatorProcess:
     def _await_delivery_check(self) -> None:
         """Let the local agents compare the delivered model with their own before they are ended."""
         run = self.coordinator.run
-        is_here = self.job.engine.kind == "local" and is_checked(self.job)
+        is_here = self.job.engine.kind == "local" and self.job.task is not None
         if not is_here or run.failure or run.stop_reason == INTERRUPTED:
             return
         deadline_s = time.monotonic() + CHECK_TIMEOUT_S
-        while any(map(run.has_final_weights, self._agents.running_agents())):
+        is_separate = self.job.has_separate_tasks  # Each agent then has models of its own.
+        while any(is_separate or run.has_final_weights(n) for n in self._agents.running_agents()):
             if self._recorder.is_interrupted or time.monotonic() > deadline_s:
                 break
             mark_alive()
             time.sleep(TICK_S / 5)
-        if is_undeliverable(self._run_folder):
-            self._recorder.warn(NOT_REPRODUCED)
 
     def _collect_script_files(self) -> None:
         run = self.coordinator.run

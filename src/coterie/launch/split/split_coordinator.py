@@ -185,6 +185,7 @@ class _Coordinator:
                 self._run.log_written(wait=True)
                 self._backup.tick()
                 self._backup.finish()
+        await self._loop.check_delivery()
         return self._loop.finish(num_rejoined=self._joins.total() - len(self._joins))
 
     def _on_listen(self, endpoint: str, key: JoinKey) -> None:

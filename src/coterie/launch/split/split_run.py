@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import chain, starmap
 from pathlib import Path
 from typing import Any
@@ -15,6 +17,7 @@ from torch import nn
 
 from coterie.config.job import Job
 from coterie.errors import CheckpointError, NonFiniteError
+from coterie.launch.split.split_delivery import StageOutputs
 from coterie.launch.split.split_restart import BeforeCrash
 from coterie.llm.post_training.user_process import RewardError
 from coterie.runs.checkpoints import checkpoint
@@ -80,6 +83,7 @@ class SplitLoop:
         self._skipped_warning = ""  # why a newer checkpoint was skipped
         self._resumed_state = self._restore(resume) if resume else None
         self._snapshot_error = ""
+        self._outputs: StageOutputs | None = None
         self._remaining_s = math.inf
         self.has_begun = self.has_ended = False
 
@@ -170,6 +174,16 @@ class SplitLoop:
             await self._learner.abandon_snapshot()
         if not (self._record.is_evaluated or self._run.is_interrupted):
             await self._evaluate()
+        if not self._run.is_interrupted:
+            measure = partial(StageOutputs.measure, self._job, self._task)
+            self._outputs = await self._learner.run(measure)
+
+    async def check_delivery(self) -> None:
+        """Compare the delivered model with the stages, after their agents have freed the memory."""
+        run = self._run
+        run.log_written(wait=True)
+        if self._outputs is not None and not (run.is_interrupted or run.write_error):
+            await asyncio.to_thread(self._outputs.check, self._job, self._task, run.folder)
 
     def _later_batches(self) -> Iterator[Sequence[int]]:
         """Return the indices of all further steps, whatever limit ends the run."""

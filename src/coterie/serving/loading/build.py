@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from torch import nn
 
 from coterie.config.fields import CallableRef
+from coterie.config.named_code import THIS_PROCESS
 from coterie.config.task_specs import AnySpec
 from coterie.errors import CheckpointError
 from coterie.machine.compute.torch_device import fork_random_state
@@ -36,6 +37,12 @@ def seeded_as_trained(source: Source, spec: AnySpec | None = None) -> Iterator[N
                 model_source(ref, source.root)  # An import may draw numbers or set a seed.
         with initial_seed(source.job.seed if source.job else 0, cpu_only=True):
             yield
+
+
+def is_anonymous(spec: AnySpec) -> bool:
+    """Check whether only the process that trained the model could build it."""
+    model = getattr(spec, "model", None) or getattr(spec, "trunk", None)
+    return isinstance(model, CallableRef) and model.call.startswith(f"{THIS_PROCESS}:")
 
 
 def build_from_job(source: Source, weights: Weights, signature: Signature) -> nn.Module:

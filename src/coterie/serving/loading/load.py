@@ -16,11 +16,7 @@ from torch import Tensor, nn
 
 from coterie.config.fields import CallableRef
 from coterie.config.language_model import LanguageModelSpec
-from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ReinforcementSpec
-from coterie.config.task_specs import (
-    AnySpec,
-)
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
 from coterie.data.pretrained.adapter_folder import apply_adapter
@@ -37,6 +33,7 @@ from coterie.runs.signature import Signature
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
 from coterie.serving.loading.build import (
     build_from_job,
+    is_anonymous,
     load_weights,
     seeded_as_trained,
 )
@@ -192,7 +189,7 @@ def load_trained(
         remove_actions(module)  # an earlier `load` may have filled the same module
     elif isinstance(source.spec, LanguageModelSpec):
         module = build_language_model(source, weights, usable_device(device))
-    elif source.spec is None or source.spec.model_builder is None or _is_anonymous(source.spec):
+    elif source.spec is None or source.spec.model_builder is None or is_anonymous(source.spec):
         raise JobError(
             f"It is not known which model the weights in {source.path} belong to. Name the "
             "function or class that builds it, with model=... or --model module:callable."
@@ -279,7 +276,7 @@ def _policy_task(source: Source, model: ModelSource | None) -> ReinforcementTask
         if version is None or version == model.space_version:
             return model  # A copy of the task would open a simulator besides those that are open.
         return replace(model, space_version=version)
-    if spec is None or (model is None and _is_anonymous(spec)):
+    if spec is None or (model is None and is_anonymous(spec)):
         return None
     if model is not None:  # the user's module replaces the network, and only the spaces are read
         spec = spec.model_copy(update={"model": None})
@@ -358,12 +355,6 @@ def _device_errors(device: str) -> Iterator[None]:
             f"torch cannot use the device {device!r} here ({quoted(error):.200}). Choose another, "
             "such as cpu."
         ) from error
-
-
-def _is_anonymous(spec: AnySpec) -> bool:
-    """Check whether only the process that trained the model could build it."""
-    model = getattr(spec, "model", None) or getattr(spec, "trunk", None)
-    return isinstance(model, CallableRef) and model.call.startswith(f"{THIS_PROCESS}:")
 
 
 def built_by_user(model: ModelSource, source: Source) -> nn.Module:
