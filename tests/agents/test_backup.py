@@ -77,6 +77,7 @@ def test_a_resumed_copy_gives_the_weights_of_the_original(machines, tmp_path):
     train_until(5)
     report, folder = copy.update(), copy.folder.path
     assert (report.missing, os.listdir(folder / "checkpoints")) == ("", ["step-5"])
+    assert (folder / "split.hashes").read_bytes() == (RUN / "split.hashes").read_bytes()
     train_until(9)
     expected = checkpoint.load(RUN).files["model.safetensors"]
     os.chdir(tmp_path)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import yaml
 
 from coterie.config.job import load_job, load_run_job
 from coterie.data.samples.image_folder import list_labelled
@@ -124,6 +125,21 @@ def test_a_run_from_a_parent_scores_no_trained_row_and_evaluate_repeats_its_scor
     write(range(100, 110))
     found = json.loads(run("evaluate", "runs/t-2", "t.csv", "--json").stdout)
     assert found["rmse"] == pytest.approx(-summary["best"][0]["metrics"]["negative_rmse"], rel=1e-5)
+
+
+def test_the_owner_of_a_federation_scores_no_trained_row(sides):
+    start()
+    trained, _ = sides[-1]
+    job = yaml.safe_load(Path("t.yaml").read_text())
+    job = {key: job[key] for key in ("task", "optimizer", "batch")}
+    job |= {"name": "guests", "federation": {"guests": 2}, "until": {"rounds": 1}}
+    Path("guests.yaml").write_text(yaml.safe_dump(job))
+    write(map(int, [*trained, *range(100, 110)]))
+    run("federate", "guests.yaml", "--simulate", "--from", "t")
+    assert sides[-1] == [trained, {*range(100, 110)}]
+    write(map(int, [*trained, *range(110, 120)]))
+    run("federate", "guests.yaml", "--simulate", "--resume", "--set", "until.rounds=2")
+    assert sides[-1] == [trained, {*range(110, 120)}]
 
 
 def test_a_run_from_a_parent_scores_no_trained_image():

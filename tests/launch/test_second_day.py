@@ -1,20 +1,20 @@
 """A run is one experiment: resuming continues it, and nothing else changes it."""
 
 import json
-import random
 from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
 from safetensors.torch import load_file
+from typer.testing import CliRunner
 
 from coterie import Supervised, train
+from coterie.cli import app
 from coterie.config.job import load_job
 from coterie.data.samples.split_record import SPLIT_FILE, SplitRecord
 from coterie.runs.checkpoints.checkpoint import run_checkpoints
 from coterie.runs.folder.parent import Parent, read_parent
-from coterie.serving.loading.source import Source
 from tests.support.commands import coterie
 from tests.support.image_jobs import write_images
 
@@ -186,61 +186,6 @@ def test_an_image_run_continues_with_its_size_and_a_new_class():
     assert (new.size, new.classes) == (old.size, [*old.classes, "amber"])
 
 
-def recorded_weight(run, first_weight):
-    """The weight that follows from the rates that a run has recorded."""
-    end = int(run_checkpoints(run)[0].name.removeprefix("step-"))
-    rate = load_job(run / "job.yaml").optimizer.kwargs["lr"]
-    total = 0.0
-    for event in reversed(logged(run, "changed")):
-        total += (end - event["step"]) * rate
-        end = event["step"]
-        rate = event["settings"].get("optimizer.with.lr", [rate])[0]
-    parent = read_parent(run)
-    begin = int(parent.step) if parent and parent.has_optimizer_state else 0
-    return first_weight - total - (end - begin) * rate
-
-
-@pytest.mark.parametrize(
-    "seed", [pytest.param(n, marks=pytest.mark.slow if n >= 3 else ()) for n in range(200)]
-)
-def test_no_earlier_run_changes_and_no_recorded_rate_is_false(seed):
-    """Each command stops at a random step, and may change the rate and the number of rows."""
-    draw = random.Random(seed)
-    first_weights = {}
-    for number in range(6):
-        before = {run: content(run) for run in first_weights}
-        old = draw.choice([*first_weights] or [None])
-        action = draw.choice(["train", "resume", "resume", "go back", "rename", "from"])
-        options, first, step, continued = "", 0.0, 0, None
-        if old and action == "from":
-            options = f"--from {old}"
-            first = load_file(old / "best.safetensors")["weight"].item()
-        elif old and action != "train":
-            folders = run_checkpoints(old)
-            saved = draw.choice(folders) if action == "go back" else folders[0]
-            options = f"--resume-from {saved}" + f" --name other{number}" * (action == "rename")
-            first = load_file(saved / "model.safetensors")["weight"].item()
-            step = int(saved.name.removeprefix("step-"))
-            continued = old if action != "rename" and saved == folders[0] else None
-        num_rows = draw.choice([16, 16, 16, 22])
-        command = (
-            f"train job.yaml {options} --lr {2 ** -draw.randint(1, 4)} --epochs 99 --steps "
-            f"{step + draw.randint(1, 6)} --set task.train.with.num={num_rows}"
-        )
-        if step and num_rows != load_job(old / "job.yaml").task.train.kwargs["num"]:
-            assert "--from" in coterie(command, 2).stderr
-            assert {run: content(run) for run in Path("runs").iterdir()} == before
-            continue
-        coterie(command)
-        [run] = {*Path("runs").iterdir()} - {*first_weights} or [continued]
-        assert run == continued or continued is None
-        first_weights.setdefault(run, first)
-        assert weight(run) == pytest.approx(recorded_weight(run, first_weights[run]), abs=1e-5)
-        assert all(content(other) == files for other, files in before.items() if other != continued)
-        newest = [each for each in first_weights if each.name.startswith("ramp")][-1]
-        assert Source.find("ramp").path == newest
-
-
 SCRIPT = """
 import sys, torch, coterie, ramp
 
@@ -277,3 +222,56 @@ def test_a_script_resumes_with_its_new_rate(first, decay):
     coterie(f"run --resume script.py 0.125 3 {decay}")
     rates = [0.125 * (0.5 ** (step // 4) if decay else 1) for step in range(begin, 12)]
     assert before - weight(run) == sum(rates)
+
+
+@pytest.mark.parametrize(
+    "agents", [pytest.param(1, marks=pytest.mark.smoke), pytest.param(2, marks=pytest.mark.slow)]
+)
+def test_a_script_starts_from_another_run(agents):
+    Path("script.py").write_text(SCRIPT)
+    coterie("run script.py 0.5 1")
+    first, second = Path("runs/script"), Path("runs/script-2")
+    before = content(first)
+    coterie(f"run --from script --agents {agents} --exact script.py 0.125 1")
+    assert (weight(second), read_parent(second).folder) == (-2 - 0.5, str(first.resolve()))
+    coterie("run --resume script.py 0.125 2")
+    assert weight(second) == -2 - 1
+    assert content(first) == before
+
+
+RANKS = """
+import torch, ramp
+
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(ramp.model())
+optimizer = torch.optim.SGD(model.parameters())
+model(torch.ones(1, 1)).sum().backward()
+optimizer.step()
+"""
+
+
+@pytest.mark.slow
+def test_real_ranks_do_not_ignore_from():
+    coterie("train job.yaml")
+    Path("ranks.py").write_text(RANKS)
+    result = CliRunner().invoke(app, "run --from ramp --agents 1 ranks.py")
+    assert result.exit_code
+    assert "do not support --from" in " ".join(result.output.split())
+
+
+def test_a_federation_starts_from_another_run():
+    coterie("train job.yaml")
+    job = JOB.replace("epochs: 1", "rounds: 1").replace(
+        '"ramp:rows"}', '"ramp:rows", with: {num: 8}}'
+    )
+    Path("guests.yaml").write_text(job + "federation: {guests: 2}")
+    coterie("federate guests.yaml --simulate --from ramp")
+    child = Path("runs/ramp-2")
+    assert (weight(child), read_parent(child).folder) == (-2 - 0.5, str(RUN.resolve()))
+    coterie("federate guests.yaml --simulate --resume --set until.rounds=2")
+    assert (weight(child), load_job(child / "job.yaml").start_from) == (-3, str(RUN.resolve()))
+    Path("guests.yaml").write_text(
+        job + "federation: {guests: 2}\nprivacy: {epsilon: 1, unit: record}"
+    )
+    error = coterie("federate guests.yaml --simulate --from ramp", 2).stderr
+    assert "would not cover" in " ".join(error.split())

@@ -302,4 +302,8 @@ def test_a_later_stage_scores_no_prompt_that_an_earlier_one_has_trained_on(base_
     assert "20 for training and 2 for validation" in screen
     pairs = ({**PAIRS[0], "prompt": f"{n}?"} for n in range(8))
     Path("pairs.jsonl").write_text("\n".join(map(json.dumps, pairs)))
-    assert "already been trained on all" in finetune(arguments="second pairs.jsonl")[0]["error"]
+    summary, _ = finetune("--validation=0.5", arguments="second pairs.jsonl")
+    assert "already been trained on all" in summary["error"]
+    _, screen = stage("second", "third", data="pairs.jsonl")
+    assert "Nothing is held out, so these scores come from" in " ".join(screen.split())
+    assert load_job("runs/third/job.yaml").task.validation == 0

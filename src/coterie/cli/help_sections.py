@@ -67,11 +67,11 @@ OPTION_SECTIONS = {
         **_TRAINING,
     },
     "run": {
-        EVERYDAY: "agents invite input env secret exact resume name epochs seed alone set",
+        EVERYDAY: "agents invite input env secret exact resume from name epochs seed alone set",
         **_TRAINING,
     },
-    "up": {EVERYDAY: "wait listen ship agents resume name epochs seed set", **_TRAINING},
-    "federate": {EVERYDAY: "simulate device invite resume set", **_TRAINING},
+    "up": {EVERYDAY: "wait listen ship agents resume from name epochs seed set", **_TRAINING},
+    "federate": {EVERYDAY: "simulate device invite resume from set", **_TRAINING},
     "join": {
         EVERYDAY: "at key accept-code name stay wait",
         "This machine": "device all-gpus memory threads yield-above pause-when root allow only",

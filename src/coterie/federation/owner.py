@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from coterie.config.federation import NO_DATA
@@ -20,9 +20,10 @@ from coterie.config.table_spec import TableSpec
 from coterie.config.use_spec import UseSpec
 from coterie.config.user_code import digests, read_sources
 from coterie.data.tables.csv_table import CsvTable
-from coterie.errors import TrainingError
+from coterie.errors import JobError, TrainingError
 from coterie.federation.aggregation import Aggregation, FederationState
 from coterie.federation.chats import FederatedChats
+from coterie.federation.frozen_weights import differing, fingerprints
 from coterie.federation.local_training import LocalTrainer, MakeOptimizer
 from coterie.federation.noise_forecast import guest_noise_warning
 from coterie.federation.schedule import MakeScheduler, Schedule
@@ -108,6 +109,19 @@ class OwnerAgent:
         trusted = transformed(trusted, transform_of(job, task))
         self._last_trusted: tuple[int, Tensor] | None = None
         self._trusted = task if trusted is None else validate_task(on_data(task, trusted))
+
+    def start_from(self, load: Callable[[nn.Module], None]) -> None:
+        """Begin with the weights that `load` gives to the model."""
+        trainer = self.trainer
+        load(trainer.model)
+        found = fingerprints(trainer.model, ())
+        if names := differing(trainer.frozen, {name: found[name] for name in trainer.frozen}):
+            raise JobError(
+                "Guests build the frozen weights and buffers themselves, but these differ in the "
+                f"run of --from: {names}. Load them where the model is built."
+            )
+        self.first_values_N = trainer.values.read()
+        self.personal = trainer.values.read_personal()
 
     @property
     def has_train_data(self) -> bool:

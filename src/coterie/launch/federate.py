@@ -11,6 +11,7 @@ from typing import Any, Unpack
 from coterie.config.installed import installed_trackers
 from coterie.config.job import Job, parse_job
 from coterie.config.task_section import PretrainedSpec
+from coterie.data.samples.split_record import SplitRecord, current_record, following
 from coterie.errors import CoterieError, JobError
 from coterie.federation.networked import NetworkLink
 from coterie.federation.owner import OwnerAgent, owner_task
@@ -19,7 +20,9 @@ from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.launch.display.joining import python_screen
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import keep_base_files, pin_base_model, pin_versions
-from coterie.launch.start.starting_point import find_starting_point, parent_of
+from coterie.launch.start.earlier_split import earlier_split, recording_split
+from coterie.launch.start.first_weights import load_first_weights
+from coterie.launch.start.starting_point import find_starting_point, parent_of, with_resumed_start
 from coterie.launch.train import (
     MakeOptimizer,
     RunOptions,
@@ -82,6 +85,7 @@ def federate(
             scheduler steps once per round.
         runs: The folder in which the run folder is created. The default is "runs".
         resume: The result, run folder or checkpoint folder to resume from.
+        start_from: The run from whose best weights the new run starts, as in `coterie.train`.
         show: A function that is called with each event, instead of showing progress on the screen.
 
     Returns:
@@ -131,13 +135,18 @@ def launch_federation(
     if isinstance(job.task, PretrainedSpec):  # The owner holds out a part of its table or folder.
         job = pin_versions(job, saved)
     job = _pin_split(pin_base_model(job, saved), saved)
-    owner = OwnerAgent(job, owner_task(job))
+    origin = saved.absolute().parents[1] if saved else None
+    if not saved and (start := find_starting_point(job, runs)):
+        origin = start.folder
+    with following(earlier_split(job, origin, is_resumed=bool(saved))):
+        owner = OwnerAgent(job, owner_task(job))
+        split = current_record()
     link: GuestLink = (
         SimulatedLink(owner, simulated_data(owner, None))
         if is_simulated
         else NetworkLink(owner.terms(), owner.settings.names, job.listen, job.given_keys)
     )
-    return run_federation(owner, link, runs, resume, show)
+    return run_federation(owner, link, runs, resume, show, split if len(split.trained) else None)
 
 
 def _checkpoint_of(resume: Path | None) -> Path | None:
@@ -164,11 +173,21 @@ def _pin_split(job: Job, checkpoint_folder: Path | None) -> Job:
 @keep_awake()
 @outliving_terminal()
 def run_federation(
-    owner: OwnerAgent, link: GuestLink, runs: Path, resume: Path | None, show: EventCallback
+    owner: OwnerAgent,
+    link: GuestLink,
+    runs: Path,
+    resume: Path | None,
+    show: EventCallback,
+    split: SplitRecord | None = None,
 ) -> RunResult:
-    """Run a federation in a new folder under `runs`, or resume one. Bad input raises an error."""
+    """Run a federation in a new folder under `runs`, or resume one. Bad input raises an error.
+
+    `split` is the record of the owner's own samples.
+    """
     job = owner.job
-    find_starting_point(job, runs)  # It refuses `start_from`.
+    if start := None if resume else find_starting_point(job, runs):
+        job = job.model_copy(update={"start_from": start.path})
+        owner.start_from(partial(load_first_weights, job, start))
     trackers = installed_trackers(owner.job.track)
     if owner.personal and not owner.has_train_data:
         raise JobError(
@@ -176,10 +195,13 @@ def run_federation(
             "parameters, but the job has only test data. Add `task.train`."
         )
     saved, warning = checkpoint.load_resumable(resume) if resume else (None, "")
+    job = with_resumed_start(job, saved.folder) if saved else job
+    owner.job = job
     with (
         open_run_folder(
-            job, runs, resume, parent=None if resume else parent_of(job, None)
+            job, runs, resume, parent=None if resume else parent_of(job, start)
         ) as folder,
+        recording_split(job, folder, split),
         closing(TrackerProcesses(folder, trackers)),
         RunRecorder(folder, job, show) as run,
     ):

@@ -57,6 +57,7 @@ class RunOptions(TypedDict, total=False):
 
     runs: str | Path
     resume: Run | None
+    start_from: Run
     show: EventCallback | None
     scheduler: MakeScheduler | None
     # Keys of the job file.
@@ -78,7 +79,6 @@ class TrainOptions(RunOptions, total=False):
     scheduler_every: Literal["epoch", "step"]
     priority: Mapping[str, float]
     invite: bool
-    start_from: Run
     # Keys of the job file.
     agents: int | Mapping[str, Any]
     exact: bool

@@ -476,6 +476,7 @@ def _training_job(
         overrides = [*run_options.overrides(), *parse_overrides(given["changed_keys"] or ())]
         path = Path(given["words"][0])
         job = script_job(path, given["words"][1:], {}, overrides)
+        job = run_options.with_start(job, request.runs)
     own = JobRuns(job, path, request.runs, is_generated=command == "finetune")
     resumed = own.resume_path(given["resume"], given["resume_from"])
     if command != "finetune":

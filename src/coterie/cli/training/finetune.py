@@ -31,7 +31,6 @@ from coterie.cli.training.objective_options import ObjectiveOptions
 from coterie.cli.training.train import (
     FederateFlags,
     LearnOptions,
-    StartFrom,
     Steps,
     federate_and_exit,
     launch_and_exit,
@@ -219,7 +218,6 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
             help="Check the data, show one example and write the job, but do not train.",
         ),
     ] = False
-    start_from: StartFrom = None
     changed_keys: EngineOverrides = None
 
     def settings(self) -> FinetuneSettings:

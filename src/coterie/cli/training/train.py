@@ -60,6 +60,7 @@ from coterie.tracebacks import split_traceback
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
+    from coterie.launch.start.starting_point import StartingPoint
 
 # Options after the script belong to the script.
 RUN_SETTINGS = {"allow_interspersed_args": False, "ignore_unknown_options": True}
@@ -97,6 +98,24 @@ class StartOptions(RestartOptions):
             "gets a new run.",
         ),
     ] = None
+    start_from: StartFrom = None
+
+    def starting_point(self, runs: Path) -> StartingPoint | None:
+        """Find the run that --from names."""
+        if not self.start_from:
+            return None
+        from coterie.launch.start.starting_point import StartingPoint
+
+        if self.resume or self.resume_from:
+            raise JobError(
+                "--from starts a new run, so it cannot resume one. Use one of the options."
+            )
+        return StartingPoint.find(self.start_from, runs)
+
+    def with_start(self, job: Job, runs: Path) -> Job:
+        """Return the job with its `start_from` set from --from."""
+        start = self.starting_point(runs)
+        return job.model_copy(update={"start_from": start.path}) if start else job
 
     def check_device(self, job: Job) -> None:
         """Raise JobError if `--device` would not reach the job's agents."""
@@ -259,7 +278,6 @@ def demo(
 
 @dataclass(frozen=True)
 class TrainOptions(LearnOptions, DataOptions):
-    start_from: StartFrom = None
     steps: Steps = None
     batch: Annotated[
         int | None,
@@ -346,15 +364,11 @@ def load_job_or_data(
     """Return the job and its file, which is written first if the paths name data."""
     from coterie.config.job import load_job
     from coterie.data.files.sources import DataSource
-    from coterie.launch.start.starting_point import StartingPoint
 
-    if options.start_from and (options.resume or options.resume_from):
-        raise JobError("--from starts a new run, so it cannot resume one. Use one of the options.")
-    start = StartingPoint.find(options.start_from, runs) if options.start_from else None
+    start = options.starting_point(runs)
     data = DataSource.of(paths)
     if not options.is_data(data):
-        job = load_job(paths[0], overrides)
-        return job.model_copy(update={"start_from": start.path}) if start else job, paths[0]
+        return options.with_start(load_job(paths[0], overrides), runs), paths[0]
     if options.resume or options.resume_from or options.continues:
         raise JobError(
             f"A run is resumed from its job file, not from {data}. Name the job file that the "
@@ -381,7 +395,7 @@ def choose_run(
     from coterie.runs.folder.job_runs import JobRuns
 
     options.check_device(job)
-    own = JobRuns(job, file, runs)
+    own = JobRuns(options.with_start(job, runs), file, runs)
     path = own.resume_path(options.resume, options.resume_from)
     path = options.resume_or_exit(own, path, write_output)
     return own.recorded(path), path
@@ -464,9 +478,8 @@ class ScriptRunOptions(ScriptOptions):
         allowed = ("alone", "agents") if self.agents == 1 else ("alone",)
         if set(changed).difference(allowed):
             flags = (f"--{name.replace('_', '-')}" for name in changed if name != "alone")
-            others = (
-                ", ".join(flags).replace("changed-keys", "set").replace("continues", "continue")
-            )
+            others = ", ".join(flags).replace("changed-keys", "set")
+            others = others.replace("continues", "continue").replace("start-from", "from")
             raise JobError(f"--alone starts no agents, so it cannot be combined with {others}.")
 
 

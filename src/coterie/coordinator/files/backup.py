@@ -15,12 +15,14 @@ from coterie.config.job import Job
 from coterie.coordinator.files.offer import RunOffer
 from coterie.data.files.sources import DataSource
 from coterie.data.samples.images import list_images
+from coterie.data.samples.split_record import SPLIT_FILE
 from coterie.errors import CheckpointError, CoterieError
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.manifest import META_FILE, read_meta
 from coterie.runs.folder.backup_folder import CHECKPOINT, OUTGOING
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
+from coterie.runs.folder.parent import PARENT_FILE
 from coterie.runs.folder.requests import send_request
 from coterie.runs.log import events
 from coterie.runs.log.event_text import format_duration
@@ -148,7 +150,7 @@ class BackupProvider:
         return BackupStatus(version=self._version(), run_id=run_id, phase=phase)
 
     def _run_files(self) -> dict[str, Path]:
-        """Return the best weights, and the newest checkpoint whose samples are all in the log."""
+        """Return the newest checkpoint whose samples are all logged, and the files beside it."""
         for folder in checkpoint.run_checkpoints(self._folder):
             with suppress(CheckpointError):
                 meta: Any
@@ -157,7 +159,9 @@ class BackupProvider:
                     files = {f"{CHECKPOINT}/{name}": folder / name for name in (*names, META_FILE)}
                     if self._offer.shares_samples and (self._folder / KEY_FILE).exists():
                         files[KEY_FILE] = self._folder / KEY_FILE
-                    return files | {p.name: p for p in self._folder.glob("best*.safetensors")}
+                    for pattern in ("best*.safetensors", SPLIT_FILE, PARENT_FILE):
+                        files |= {path.name: path for path in self._folder.glob(pattern)}
+                    return files
         return {}
 
     def _version(self, files: dict[str, Path] | None = None) -> str:

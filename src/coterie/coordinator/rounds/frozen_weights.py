@@ -55,13 +55,13 @@ def fetch_frozen_nearby(run: Run) -> None:
 
 
 def files_for_welcome(run: Run) -> dict[str, bytes]:
-    """Return the checkpoint files to send to a new agent.
+    """Return the files of a checkpoint, or of a script's first weights, for a new agent.
 
     A checkpoint with frozen weights is withheld until the agent has built its model.
     """
-    if run.resume is None or run.has_begun or _resumed_weights(run):
+    if run.has_begun or _resumed_weights(run):
         return {}
-    return dict(run.resume.files)
+    return dict(run.resume.files if run.resume else run.start_files)
 
 
 def send_withheld_checkpoint(run: Run, name: str) -> None:

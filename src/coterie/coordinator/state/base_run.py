@@ -45,6 +45,7 @@ class BaseRun:
         self.first_left_s: dict[str, float] = {}  # of those that have left before training began
         self.unawaited: set[str] = set()  # those of them for which the run no longer waits
         self.sample_key: SampleKey | None = None  # of a script
+        self.start_files: dict[str, bytes] = {}  # the weights from which a script starts
         self.staging_folder: Path | None = None  # where local agents write large files
         self.source_files: Mapping[str, str] = {}  # the user's code, by path
         self.shipped_files: dict[str, str] = {}  # the part of it that agents are sent

@@ -34,6 +34,13 @@ def hash_cells(cells: Column, rows_S: NDArray[Any]) -> Hashes:
     return hashes_S.view(np.uint64)
 
 
+def hash_values(values_S: NDArray[Any]) -> Hashes:
+    """Hash numbers or times that have been parsed. NaN counts as an empty cell."""
+    hashes_S: NDArray[np.int64] = (values_S.astype(np.float64) + 0.0).view(np.int64)
+    hashes_S[np.isnan(values_S)] = _hash_text("")
+    return hashes_S.view(np.uint64)
+
+
 def _hash_text(cell: str) -> int:
     words = cell[:MAX_HASHED_CHARS].casefold().split()
     digest = blake2b(" ".join(words).encode(errors="replace"), digest_size=8).digest()

@@ -209,7 +209,8 @@ def _split_and_fit(
     inputs: dict[str, TypedColumn], labelled: LabelledRows, wanted: Split
 ) -> tuple[FittedTable, NDArray[np.bool_]]:
     """Fit the columns on the training rows, and return which rows are held out."""
-    labelled = replace(labelled, inputs=[name for name, each in inputs.items() if not each.reason])
+    values = {name: each.values for name, each in inputs.items() if not each.reason}
+    labelled = replace(labelled, inputs=[*values], values=values)
     split = labelled.fit_split(wanted, any(each.keys["type"] == "text" for each in inputs.values()))
     is_held_S = labelled.held_out(split)
     notes = list[str]()

@@ -5,8 +5,8 @@ Shape suffixes: S is the number of labelled rows.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain
 from typing import Any
@@ -17,7 +17,13 @@ from numpy.typing import NDArray
 from coterie.config.task_section import SPLIT_VERSION
 from coterie.data.features.column_cells import is_blank, locate
 from coterie.data.features.column_dates import fit_century, fit_date_format
-from coterie.data.features.duplicates import combine, count_chance_repeats, first_equal, hash_cells
+from coterie.data.features.duplicates import (
+    combine,
+    count_chance_repeats,
+    first_equal,
+    hash_cells,
+    hash_values,
+)
 from coterie.data.samples.held_out import Mask, Samples, hold_out, hold_out_latest, remember, unseen
 from coterie.data.samples.split import (
     MIN_DISTINCT_ROWS,
@@ -65,12 +71,19 @@ class LabelledRows:
     inputs: Sequence[str]
     rows_S: NDArray[Any]
     targets_S: NDArray[Any]
+    # Each column's numbers, seconds or cells, for all rows of the table.
+    values: Mapping[str, Any] = field(default_factory=dict)
 
     @cached_property
     def inputs_S(self) -> Hashes:
-        """A hash of each row's inputs, which does not depend on the order of the columns."""
-        hashes = (hash_cells(self.table.cells(name), self.rows_S) for name in sorted(self.inputs))
+        """A hash of each row's inputs, whatever the order of the columns and their notation."""
+        hashes = map(self._hash_column, sorted(self.inputs))
         return combine(chain([np.zeros(len(self.rows_S), np.uint64)], hashes))
+
+    def _hash_column(self, name: str) -> Hashes:
+        if isinstance(values := self.values.get(name), np.ndarray):
+            return hash_values(values[self.rows_S])
+        return hash_cells(self.table.cells(name), self.rows_S)
 
     @cached_property
     def first_S(self) -> NDArray[np.int64]:
@@ -126,7 +139,8 @@ class LabelledRows:
         """Choose the rows as `split_version` 1 does."""
         match split.kind, split.column:
             case "distinct", _:
-                return choose_groups(self.first_S, self.targets_S, split.fraction, "the inputs")
+                first_S = replace(self, values={}).first_S  # It compares cells as they are written.
+                return choose_groups(first_S, self.targets_S, split.fraction, "the inputs")
             case "group", str(name):
                 first_S = first_equal(hash_cells(self.table.cells(name), self.rows_S))
                 return choose_groups(first_S, self.targets_S, split.fraction, name)

@@ -34,6 +34,10 @@ ALL_TRAINED = (
 )
 
 
+class AllTrained(JobError):
+    """No sample is left that could score the model."""
+
+
 @dataclass(frozen=True)
 class Samples:
     """The identities of some samples. Those of one group stay on one side of a split.
@@ -103,7 +107,7 @@ def hold_out(samples: Samples, fraction: float, min_per_class: int = 0) -> Mask:
     is_held_G[free[places < shares_K[classes_G[free]]]] = True
     if not is_held_G.any() and len(sizes_G) > 1:
         if not len(free):
-            raise JobError(ALL_TRAINED)
+            raise AllTrained(ALL_TRAINED)
         is_held_G[free[ranks_G[free].argmin()]] = True
     if is_held_G.all() and len(sizes_G):  # All training samples have been removed from the data.
         is_held_G[free[places >= shares_K[classes_G[free]]]] = False
@@ -128,7 +132,7 @@ def hold_out_latest(samples: Samples, times_S: NDArray[Any], fraction: float, na
         is_trained_S = samples.are_in(trained)
     is_held_S &= times_S > times_S[is_trained_S].max(initial=-np.inf)
     if not is_held_S.any():
-        raise JobError(ALL_TRAINED)
+        raise AllTrained(ALL_TRAINED)
     return remember(samples, is_held_S, fraction)
 
 

@@ -21,6 +21,7 @@ from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import listed_ids, stop_token_ids
 from coterie.data.pretrained.gguf_files import refuse_gguf
 from coterie.data.pretrained.loading import load_config, load_tokenizer, max_positions
+from coterie.data.samples.held_out import AllTrained
 from coterie.errors import JobError
 from coterie.launch.jobs.post_training_job import check_data
 from coterie.llm.chat.chat_prompt import chat_request
@@ -56,6 +57,10 @@ TEXT_PROMPT_TOKENS = 24
 DEFAULT_ROUNDS = 10
 # The owner knows neither the size of the guests' files nor the speed of their machines.
 FEDERATION = {"local_steps": 8, "deadline_s": 3600}
+NO_NEW_PROMPTS = (
+    "The model has already been trained on all these prompts, so none is held out. For a score on "
+    "new prompts, pass --validation FILE."
+)
 
 
 @dataclass(frozen=True)
@@ -160,7 +165,13 @@ def _finetuning_job(
     check_base(spec, job.root, is_resumed=resumed is not None)
     task = {**task, "max_length": max_length}
     if spec.objective:
-        checked = check_data(spec, Path(job.root))
+        try:
+            checked = check_data(spec, Path(job.root))
+        except AllTrained:  # A later stage often has the prompts of the one before it.
+            if spec.validation is not None:
+                raise
+            prepared = _finetuning_job(name, {**task, "validation": 0}, overrides, resumed_task_of)
+            return replace(prepared, description=[NO_NEW_PROMPTS, *prepared.description])
         options = spec.template_options if resumed else checked.template_options
         task = {**task, "template_options": dict(options)} if options else task
         values = _complete_values(name, task, lr, overrides, checked.num_train)

@@ -65,10 +65,10 @@ def with_validation(fitted: FittedTable, test: DataSource) -> FittedTable:
         known = known_values(spec.inputs, spec.classes)
         table = read_records(test, [*spec.column_names, spec.label], known)
         table = without_marks(table, spec.missing_marks)
-        read_values(table, spec.inputs)  # A wrong cell must stop the job from being written.
+        values, _ = read_values(table, spec.inputs)
         rows = labelled_rows(table, spec)
     train = fitted.labelled
-    validation = LabelledRows(table, train.inputs, rows, rows)
+    validation = LabelledRows(table, train.inputs, rows, rows, values)
     is_scored = train.scored(validation, train.fit_split(Split(), spec.has_text))
     notes = note_left_out(is_scored, "rows") or train.note_overlap(validation)
     return replace(fitted, num_test=int(is_scored.sum()), notes=[*fitted.notes, *notes])

@@ -75,6 +75,7 @@ from coterie.machine.limits.input_workers import limit_input_workers
 from coterie.machine.limits.resources import granted_cores
 from coterie.machine.network.addresses import address_towards, format_host_port
 from coterie.machine.processes.parent_process import ProcessWatchdog
+from coterie.runs.folder.parent import START_FILES
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log.event_text import describe_reason, printable
@@ -98,7 +99,14 @@ from coterie.transport.connection.locator import Locator
 from coterie.transport.control.channel import CONNECT_TIMEOUT_S, ControlClient, make_identity
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.messages import Goodbye, Hello, JobRefused, StateChunk, Welcome
+from coterie.transport.control.messages import (
+    Goodbye,
+    Hello,
+    JobRefused,
+    LeaveRequest,
+    StateChunk,
+    Welcome,
+)
 from coterie.transport.control.sample_key import SampleKey
 from coterie.transport.data.kafka import KafkaTopic
 from coterie.transport.data.relay import ServerTransport
@@ -109,6 +117,7 @@ from coterie.workspaces.node_workspace import node_location, observe_on_node
 
 NUM_SCRIPT_FAILURES = 5  # A new process forgets its failures, so it always waits as after these.
 SERVING = "serving"  # the kind of job with which a pool welcomes its replicas or stages
+UNFINISHED = (INTERRUPTED, LeaveRequest.REASON)  # The agent then has no time to check its model.
 
 
 @dataclass(frozen=True)
@@ -346,7 +355,8 @@ def _run_job(
     checked_run: Path | None,
 ) -> tuple[str, bool]:
     hello = joined.hello
-    files = joined.files
+    start_files = [data for name, data in joined.files.items() if name.startswith(START_FILES)]
+    files = {} if start_files else joined.files
     client = joined.client
     transports = joined.transports
     sender = transports.file_sender
@@ -367,6 +377,7 @@ def _run_job(
             gate = RoundGate(client.send, client.intercept)
             client.intercept = gate.intercept
             context = replace(context, may_begin_round=gate.may_begin)
+            context = replace(context, start_files=start_files)
             if key := joined.welcome.sample_key:
                 context = replace(context, sample_key=SampleKey(*key))
             if joined.welcome.may_retry:
@@ -393,7 +404,7 @@ def _run_job(
     if worker.failure is not None and is_disk_full(worker.failure):
         raise worker.failure
     reason = _checked_end(client, reason)
-    if checked_run and reason != INTERRUPTED and not (worker.should_rejoin or worker.failure):
+    if checked_run and reason not in UNFINISHED and not (worker.should_rejoin or worker.failure):
         check_delivery(checked_run, worker.learner.task, worker.learner.model)
     return reason, worker.should_rejoin
 
@@ -664,7 +675,7 @@ def run_separate_agent(
         )
         agent.file_sender = transports.file_sender
         reason = run_effects(agent.run_loop(), execute)
-        if checked_run and reason != INTERRUPTED:
+        if checked_run and reason not in UNFINISHED:
             for name, slot in agent.slots.items():
                 check_delivery(checked_run, slot.student.trained_task, slot.student.model, name)
         return reason

@@ -46,6 +46,7 @@ from coterie.launch.processes.script_exits import (
 )
 from coterie.launch.start.command_clock import command_age_s
 from coterie.launch.start.run_keys import load_or_make_keys, remove_keys
+from coterie.launch.start.starting_point import read_first_weights
 from coterie.machine.limits.resources import granted_cores, memory_available_bytes
 from coterie.machine.processes.child_process import (
     EXIT_INTERRUPTED,
@@ -182,6 +183,8 @@ class CoordinatorProcess:
         run.staging_folder = self._run_folder.absolute() / STAGING_FOLDER
         if run.job.script is not None:
             run.sample_key = SampleKey.of_run(self._run_folder)
+            if run.job.start_from is not None and resume is None:
+                run.start_files = read_first_weights(run.job, self._run_folder)
         run.source_files, run.shipped_files = self._offer.code, self._offer.shipped_code
         run.connect_files(self._hub.exchange, self._hub.outdated_files)
 

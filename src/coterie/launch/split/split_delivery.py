@@ -44,7 +44,7 @@ class StageOutputs:
         if not isinstance(spec, LanguageModelSpec):
             if not (inputs := held_out_inputs(task.data)):
                 return None
-            parts = await stages.predict(next(iter(inputs.values())).split(max_tokens))
+            parts = await stages.predict(torch.split(next(iter(inputs.values())), max_tokens))
             return cls(Probe.of_inputs(inputs), [torch.cat(parts)])
         if not spec.objective:
             texts = short_texts(task.data.examples.validation[:NUM_SAMPLES])

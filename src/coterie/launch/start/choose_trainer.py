@@ -111,10 +111,10 @@ def launch(
     ):
         keep_base_files(job, run_folder)
         record_training_data(job, run_folder)
-        if start is not None:
+        if start is not None and job.script is None:  # The coordinator gives a script its weights.
             from coterie.launch.start import first_weights
 
-            on_built = partial(first_weights.load_first_weights, job, start)
+            on_built = partial(first_weights.load_into_learner, job, start)
             if has_shards or not is_in_process(job):
                 first_weights.write_first_checkpoint(job, start, run_folder)
                 resume = run_folder

@@ -10,7 +10,7 @@ from pathlib import Path
 from coterie.config.job import Job, load_run_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
-from coterie.config.task_section import SplitSpec
+from coterie.config.task_section import PretrainedSpec, SplitSpec
 from coterie.data.samples.split_record import (
     SPLIT_FILE,
     SplitRecord,
@@ -21,6 +21,7 @@ from coterie.data.samples.split_record import (
 )
 from coterie.errors import CoterieError, JobError
 from coterie.launch.start.changed_scores import TEST_DATA, VALIDATION_DATA, changed_inputs
+from coterie.runs.folder.run_folder import RunRefused
 
 DATA_INPUTS = {TEST_DATA, VALIDATION_DATA}
 SPLIT_INPUTS = {*DATA_INPUTS, "the setting `holdout`", "the setting `split_date_order`"}
@@ -77,20 +78,35 @@ def split_of_run(run: Path) -> SplitRecord | None:
 
 @contextmanager
 def recording_split(job: Job, run: Path, earlier: SplitRecord | None) -> Iterator[None]:
-    """Let the processes of a run continue an earlier record in its folder, or begin one."""
+    """Let the processes of a run continue an earlier record in its folder, or begin one.
+
+    If the job is refused, the run gets back the record that it had.
+    """
+    path = run / SPLIT_FILE
+    stored = SplitRecord.read(path) if _has_split(job) else None
     if earlier is not None:
         try:
-            earlier.write(run / SPLIT_FILE)
+            earlier.write(path)
         except OSError:
-            if not (run / SPLIT_FILE).exists():  # A resumed run can do with the file that it has.
+            if stored is None:  # A resumed run can do with the file that it has.
                 raise
-    with recording_in(run / SPLIT_FILE if _has_split(job) else None):
-        yield
+    try:
+        with recording_in(path if _has_split(job) else None):
+            yield
+    except RunRefused:
+        with suppress(OSError):
+            if stored is not None:
+                stored.write(path)
+            elif _has_split(job):
+                path.unlink(missing_ok=True)
+        raise
 
 
 def _has_split(job: Job) -> bool:
     is_forecast = isinstance(job.task, TableSpec) and job.task.forecast is not None
-    return isinstance(job.task, SplitSpec) and not is_forecast and job.federation is None
+    if job.federation is not None:  # Only an owner's own table or images go through the splitter.
+        return isinstance(job.task, PretrainedSpec) and bool(getattr(job.task, "train", ""))
+    return isinstance(job.task, SplitSpec) and not is_forecast
 
 
 def _holds_out(job: Job) -> bool:

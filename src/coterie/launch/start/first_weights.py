@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from safetensors.torch import load_file
+from torch import nn
 
 from coterie.config.job import Job
 from coterie.errors import CoterieError
@@ -19,12 +20,17 @@ from coterie.training.learner import ModelLearner
 from coterie.training.start_weights import load_start_weights
 
 
-def load_first_weights(job: Job, start: StartingPoint, learner: ModelLearner) -> None:
-    """Load the weights of a starting point into a learner that has not trained yet."""
+def load_first_weights(job: Job, start: StartingPoint, model: nn.Module) -> None:
+    """Load the weights of a starting point into a model that has not trained yet."""
     weights = {n: v for path in start.weights().paths for n, v in load_file(path).items()}
     tasks = (before.task if (before := start.job) else None, job.task)
     old_classes, new_classes = (getattr(task, "classes", None) or () for task in tasks)
-    load_start_weights(learner.model, weights, old_classes, new_classes)
+    load_start_weights(model, weights, old_classes, new_classes)
+
+
+def load_into_learner(job: Job, start: StartingPoint, learner: ModelLearner) -> None:
+    """Load the weights of a starting point into the model of a new learner."""
+    load_first_weights(job, start, learner.model)
 
 
 def write_first_checkpoint(job: Job, start: StartingPoint, run_folder: Path) -> None:
@@ -32,7 +38,7 @@ def write_first_checkpoint(job: Job, start: StartingPoint, run_folder: Path) -> 
     try:
         learner = ModelLearner(setup_from_job(job, "cpu"))
         try:
-            load_first_weights(job, start, learner)
+            load_into_learner(job, start, learner)
             record = EpochRecord(job, learner.task.num_train, AGENT_NAME)
             meta = record.checkpoint_meta(learner.layout, learner.order_digest)
             checkpoint.save(run_folder, 0, checkpoint_files(learner, 0), meta)

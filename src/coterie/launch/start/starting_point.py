@@ -13,7 +13,13 @@ from coterie.runs.checkpoints.manifest import read_meta
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
 from coterie.runs.folder.find_run import find_run
 from coterie.runs.folder.newest_run import take_newest_run
-from coterie.runs.folder.parent import COPY_PARENT_FILE, Parent, read_parent
+from coterie.runs.folder.parent import (
+    COPY_PARENT_FILE,
+    START_FILES,
+    UNSUPPORTED_START,
+    Parent,
+    read_parent,
+)
 from coterie.runs.folder.run_folder import changed_preprocessing
 
 # The weights stay useful with other values of these keys.
@@ -63,13 +69,15 @@ def find_starting_point(job: Job, runs: Path) -> StartingPoint | None:
             "The job of a language model has no `start_from`. To train that run further, use: "
             f"coterie finetune {start.folder} DATA"
         )
-    if job.task is None or job.has_separate_tasks or job.federation is not None:
-        raise JobError(
-            "Scripts, separate tasks and federations do not support `start_from`. Remove it, and "
-            "load the weights where the model is built."
-        )
+    if job.has_separate_tasks or job.script_mode == "real-ranks":
+        raise JobError(UNSUPPORTED_START)
     before = start.job
-    if before is None or before.task is None:
+    if before and before.federation and job.privacy and job.privacy.epsilon:
+        raise JobError(
+            f"The privacy guarantee of a new run would not cover the rounds of {start.folder}. "
+            "Resume that run, or remove --from."
+        )
+    if before is None or before.task is None or job.task is None:
         return start
     if before.task.kind != job.task.kind and job.task.preprocessing_keys:
         raise JobError(
@@ -95,6 +103,18 @@ def with_resumed_start(job: Job, checkpoint_folder: Path) -> Job:
             f"{job.start_from}. Remove `start_from`, or start a new run."
         )
     return job.model_copy(update={"start_from": began_from})
+
+
+def read_first_weights(job: Job, run: Path) -> dict[str, bytes]:
+    """Return the files of the weights that a script's agents load, by the names they expect."""
+    assert job.start_from is not None
+    start = StartingPoint.find(job.start_from, run.parent)
+    if parent_of(job, start) != read_parent(run):
+        raise JobError(
+            f"The weights of {start.folder} have changed since this run began. Start a new run."
+        )
+    paths = start.weights().paths
+    return {f"{START_FILES}{number}": path.read_bytes() for number, path in enumerate(paths)}
 
 
 def parent_of(job: Job, start: StartingPoint | None) -> Parent | None:

@@ -16,7 +16,6 @@ from coterie.errors import CoterieError
 from coterie.machine.console.shell_commands import shell_words
 from coterie.machine.files.atomic_file import atomic_write, replace_file
 from coterie.runs.checkpoints import checkpoint
-from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_lock import exclusive_use
 
 # No module can have these names, so they cannot hide the job's code.
@@ -28,7 +27,8 @@ INCOMING = ".backup-incoming"
 OUTGOING = ".backup-outgoing"
 CHECKPOINT = "checkpoint"
 RUN_FILES = re.compile(
-    rf"events\.jsonl|samples\.key|best[^/\\]*\.safetensors|{CHECKPOINT}/.+\.(json|safetensors)"
+    r"events\.jsonl|samples\.key|split\.hashes|parent\.json|best[^/\\]*\.safetensors"
+    rf"|{CHECKPOINT}/.+\.(json|safetensors)"
 )
 CODE_FILES = re.compile(r".*\.(py[cwdoz]?|pth|so|dll|dylib|pkl|pickle|pt|ckpt|joblib)", re.I)
 
@@ -73,10 +73,7 @@ class BackupFolder:
                 raise CoterieError(f"{self.path} has been resumed, so a new copy will be started.")
             with atomic_write(self.path / "job.yaml", is_durable=True) as partial:
                 partial.write_text(dump_job(job), encoding="utf-8")
-            for name in (
-                EVENTS_FILE,
-                *(name for name in names if name.startswith(("best", "samples"))),
-            ):
+            for name in (each for each in names if not each.startswith(f"{CHECKPOINT}/")):
                 replace_file(self.incoming / name, self.path / name)
                 (self.incoming / name).unlink(missing_ok=True)  # It stays if both are one file.
             checkpoint.move_into(self.path, saved)

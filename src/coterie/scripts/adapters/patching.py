@@ -73,7 +73,8 @@ class AdaptedScript:
         """Whether a pool runs the script in one process, so that it need not share its training."""
         job = self.context.job
         is_single = job.num_ranks == job.agents.num_requested == 1
-        return job.agents.in_pool and self.may_run_unshared and is_single
+        # Without the adapters, nothing would load the weights of --from.
+        return job.agents.in_pool and self.may_run_unshared and is_single and not job.start_from
 
     def continue_alone(self) -> bool:
         """Let the script continue without adapters if it may, and return whether it does."""

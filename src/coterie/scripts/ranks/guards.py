@@ -17,6 +17,7 @@ from coterie.config.job import Job, Launcher
 from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.machine.dependencies.import_hooks import after_import
+from coterie.runs.folder.parent import UNSUPPORTED_START
 from coterie.scripts.adapters.frameworks import call_before, on_framework, on_training
 from coterie.scripts.ranks.link import AgentLink
 
@@ -104,6 +105,8 @@ class RankGuards:
     def _check_step(self, *_: object) -> None:
         if self._has_stepped:
             return
+        if self._job.start_from is not None:
+            raise JobError(UNSUPPORTED_START)
         # A user who has asked for real ranks gets what torchrun does, with or without a group.
         if self._is_isolated and self._job.script_mode == "auto":
             raise JobError(ALONE_ERROR)

@@ -84,6 +84,7 @@ from coterie.sync.parser import parse
 from coterie.tasks.datasets.passes import Streamed
 from coterie.training.optimizer_state import needs_closure
 from coterie.training.parameter_vector import named_parameters
+from coterie.training.start_weights import load_start_files
 from coterie.training.user_loop import CountRound
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import (
@@ -152,6 +153,7 @@ class ScriptContext:
     watch_files: Callable[[Callable[[], bool]], Callable[[], list[str]]] = lambda is_main: list
     sample_key: SampleKey = field(default_factory=SampleKey.generate)
     may_begin_round: Callable[[Block, int], bool] | None = None  # see `RoundGate`
+    start_files: Sequence[bytes] = ()  # the weights of the run that --from names
 
 
 class GroupAgent(ScriptAgent):
@@ -738,6 +740,8 @@ class GroupAgent(ScriptAgent):
         assert loop is not None
         assert self.things is not None
         loop.interruption = self.interruption
+        if context.start_files:  # They replace whatever the script's set-up has loaded.
+            load_start_files(loop.model, context.start_files)
         num_prepared = len(self.things.schedulers)
         if self.shares_schedulers:
             self.things = self.things.with_own_schedulers(self._optimizers.values())

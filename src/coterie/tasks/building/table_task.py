@@ -264,7 +264,9 @@ def _read_labelled(
     rows = _encode(path, table, spec, root, is_training, is_new_data=not is_training)
     with reading(path):
         targets_S = rows.tensors[1].numpy()
-        return rows, LabelledRows(table, spec.column_names, labelled_rows(table, spec), targets_S)
+        rows_S = labelled_rows(table, spec)
+        values, _ = read_values(table, spec.inputs)
+        return rows, LabelledRows(table, spec.column_names, rows_S, targets_S, values)
 
 
 def _split_of(spec: TableSpec, labelled: LabelledRows) -> Split:
