@@ -126,7 +126,7 @@ DATA = (
     *("--label", "--ignore", "--objective", "--missing", "--date-order", "--encoding", "--model"),
     *("--validation", "--split-by-time", "--split-by-group", "--forecast", "--series", "--known"),
 )
-START = ("--keys", "--continue", "--device", "--dashboard", "--resume", "--resume-from")
+START = ("--keys", "--continue", "--device", "--dashboard", "--resume", "--resume-from", "--from")
 MAX_NEW_TOKENS = ("--max-new-tokens", "--max-tokens")
 LEARN = (
     *("--invite", "--listen", "--share-data", "--keep-samples", "--backup-on", "--no-encrypt"),
@@ -187,7 +187,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             ),
             *("--template-option", "--system-prompt", "--system"),
             *("--stages", "--bits"),
-            *("--guests", "--rounds", "--compare", "--trust-remote-code", "--dry-run", "--from"),
+            *("--guests", "--rounds", "--compare", "--trust-remote-code", "--dry-run"),
             *("--set", "--engine"),
             *("--runs", "--json", "--plain"),
         ],
@@ -201,7 +201,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             "paths",
             *DATA,
             *LEARN,
-            *("--from", "--steps", "--batch", "--lr", "--dry-run", "--set", "--engine"),
+            *("--steps", "--batch", "--lr", "--dry-run", "--set", "--engine"),
             "--runs",
             "--json",
             "--plain",
