@@ -43,6 +43,17 @@ with tempfile.TemporaryDirectory(dir="/tmp") as folder, listen_for_writes(see, s
         os._exit(0)
     os.waitpid(pid, 0)
 """
+SECOND_LISTENER = """
+import ctypes, os, platform, struct, sys
+from coterie.machine.files.written_paths import listen_for_writes, report_writes
+allow = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0x7FFF0000))
+numbers = map(ctypes.c_long, ({"x86_64": 317, "aarch64": 277}[platform.machine()], 1, 8))
+assert ctypes.CDLL(None).syscall(*numbers, struct.pack("HP", 1, ctypes.addressof(allow))) >= 0
+os.setuid(int(sys.argv[1]))
+with listen_for_writes(print, print) as address:
+    assert not report_writes(address, True)
+print(ctypes.CDLL(None).prctl(*map(ctypes.c_ulong, (39, 0, 0, 0, 0))))  # PR_GET_NO_NEW_PRIVS
+"""
 
 
 def run(job, *words, has_filter=True, is_at_home=False):
@@ -184,6 +195,14 @@ def test_the_filter_needs_no_root():
         if not address:
             pytest.skip("Only Linux reports the writes of other processes.")
     assert {b"read", b"written"} <= {*subprocess.check_output(python(WITHOUT_ROOT)).split()}
+
+
+@pytest.mark.parametrize("user", ["0", "65534"])
+def test_a_job_that_cannot_get_the_filter_keeps_sudo(user):
+    with listen_for_writes(print, print) as address:
+        if not address or os.getuid():
+            pytest.skip("Only root on Linux can install a first listener as WSL2 does.")
+    assert subprocess.check_output([*python(SECOND_LISTENER), user]).split() == [b"0"]
 
 
 @pytest.mark.parametrize("is_same", [True, False])

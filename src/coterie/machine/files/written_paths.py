@@ -18,7 +18,8 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Literal, NamedTuple
@@ -199,17 +200,37 @@ def _install_filter(processor: _Processor, has_reads: bool) -> int:
             body += [(_IF_EQUAL, 0, 1, signal), notify]
         steps += [(_IF_EQUAL, 0, len(body) + 1, number), *body, allow]
     steps.append(allow)
+    listener = _set_filter(processor, steps)
+    if listener < 0 and _works_without_privileges(processor):
+        listener = _set_filter(processor, steps, drops_privileges=True)
+    return listener
+
+
+def _set_filter(
+    processor: _Processor, steps: Sequence[tuple[int, ...]], drops_privileges: bool = False
+) -> int:
+    """Give this thread a filter, and return its listener, or -1."""
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *each) for each in steps))
     program = struct.pack("HP", len(steps), ctypes.addressof(code))
     library = ctypes.CDLL(None)
-    for is_privileged in (True, False):
-        if not is_privileged:
-            library.prctl(*map(ctypes.c_ulong, (_NO_NEW_PRIVILEGES, 1, 0, 0, 0)))
-        flags = _KEEP_SPECULATION | _NEW_LISTENER | _WAIT_KILLABLE
-        numbers = map(ctypes.c_long, (processor.seccomp, _SET_FILTER, flags))
-        if (listener := library.syscall(*numbers, program)) >= 0:
-            return int(listener)
-    return -1
+    if drops_privileges:
+        library.prctl(*map(ctypes.c_ulong, (_NO_NEW_PRIVILEGES, 1, 0, 0, 0)))
+    flags = _KEEP_SPECULATION | _NEW_LISTENER | _WAIT_KILLABLE
+    numbers = map(ctypes.c_long, (processor.seccomp, _SET_FILTER, flags))
+    return int(library.syscall(*numbers, program))
+
+
+def _works_without_privileges(processor: _Processor) -> bool:
+    """Try a filter in another thread, because giving up `sudo` cannot be undone.
+
+    WSL2 may already have the only listener that Linux allows. A user other than root learns that
+    only after giving up privileges.
+    """
+    with ThreadPoolExecutor(1) as thread:
+        listener = thread.submit(_set_filter, processor, [(_RETURN, 0, 0, _ALLOW)], True).result()
+    if listener >= 0:
+        os.close(listener)
+    return listener >= 0
 
 
 def _accept(server: socket.socket, serve: Callable[[int], None]) -> None:
