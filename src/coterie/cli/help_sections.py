@@ -127,7 +127,7 @@ OPTION_SECTIONS = {
     "deploy kubernetes": {
         EVERYDAY: "out agents gpu serve name namespace using set force",
         "Resources": "memory cpus checkpoint-size storage-class shared-volume",
-        "Scheduling": "wait toleration node-selector priority-class",
+        "Scheduling": "wait toleration node-selector priority-class runtime-class",
         "Code and data": "image pull-secret code data store-secret secret",
         "Serving": "replicas max-replicas scale-on-requests grpc weights step model use",
         "KubeRay and KubeEdge": "keep-cluster address guest-data",

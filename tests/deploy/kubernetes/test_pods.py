@@ -23,6 +23,18 @@ def test_all_pods_get_the_priority_class(tmp_path, options):
 
 
 @pytest.mark.parametrize("options", ["--dashboard", "--serve", "--using kuberay"])
+def test_only_pods_with_a_gpu_get_the_runtime_class(tmp_path, options):
+    objects = [*generate(tmp_path, JOB, f"--gpu --runtime-class nvidia {options}").values()]
+    assert not any(check_together(objects, program()))
+    found = {
+        ("nvidia.com/gpu" in str(pod.containers), pod.spec.get("runtimeClassName"))
+        for each in objects
+        for pod in each.pods
+    }
+    assert found == {(True, "nvidia"), (False, None)}
+
+
+@pytest.mark.parametrize("options", ["--dashboard", "--serve", "--using kuberay"])
 def test_all_pods_are_placed_and_only_the_users_code_gets_secrets(tmp_path, options):
     options += " --toleration spot:NoSchedule --node-selector a.example/pool=1 --secret hub"
     objects = [*generate(tmp_path, JOB, options).values()]

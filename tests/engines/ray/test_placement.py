@@ -20,6 +20,7 @@ from coterie.engines.ray.placement import (
     next_placement,
     parse_node_table,
     plan_placements,
+    requested_resources,
 )
 from coterie.machine.processes.child_process import (
     MAX_RESTARTS,
@@ -125,6 +126,13 @@ def test_a_dead_nodes_agent_is_replaced_on_another_node_or_on_the_same_when_it_r
 def test_missing_nodes_are_requested() -> None:
     assert plan_placements([node("a")], {}, ray(most=3), 0.0).num_missing == 2
     assert plan_placements([node("a")], {}, ray(), 0.0).num_missing == 0
+
+
+def test_gpus_are_taken_first_and_a_lost_one_is_requested() -> None:
+    plan = plan_placements((node("a", CPU=4), node("b", CPU=4, GPU=1)), {}, ray(most=1), 0.0)
+    assert names(plan) == ["b-0"]
+    assert requested_resources({}, ray()) == {"CPU": 1.0}
+    assert requested_resources(filled(plan), ray()) == {"CPU": 1.0, "GPU": 1.0}
 
 
 def test_a_dead_agent_is_restarted_on_its_node_after_a_delay() -> None:

@@ -142,6 +142,7 @@ def _settings(
         storage_class=options.storage_class,
         shared_volume=options.shared_volume,
         priority_class=options.priority_class,
+        runtime_class=options.runtime_class,
         tolerations=[*map(parse_toleration, options.toleration or ())],
         node_selector=parse_node_selector(options.node_selector or ()),
         secrets=options.secret or (),

@@ -47,7 +47,8 @@ FORMS = {  # The valid values of each option, as a pattern and in words.
         r"(/(?!\.\.)[^/]+){2,}",
         "a path inside a folder on the nodes, such as /srv/rows.csv",
     ),
-    **dict.fromkeys(("pull_secret", "store_secret", "storage_class", "priority_class"), _NAME),
+    **dict.fromkeys(("pull_secret", "store_secret", "storage_class"), _NAME),
+    **dict.fromkeys(("priority_class", "runtime_class"), _NAME),
 }
 
 
@@ -238,6 +239,13 @@ class KubernetesOptions(DeployOptions):
     priority_class: Annotated[
         str,
         typer.Option(metavar="NAME", help="An existing PriorityClass for all of these pods."),
+    ] = ""
+    runtime_class: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="The RuntimeClass of pods with a GPU, such as nvidia on k3s.",
+        ),
     ] = ""
     toleration: Annotated[
         list[str] | None,

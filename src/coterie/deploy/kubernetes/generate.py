@@ -147,6 +147,10 @@ def _common_facts(settings: Settings) -> Iterator[str]:
         yield "Nodes: a claim for --code or --data keeps the pods on the nodes that can mount it."
     if settings.priority_class:
         yield f"Priority: the PriorityClass {settings.priority_class} has to exist."
+    if settings.runtime_class:
+        yield f"Runtime: the RuntimeClass {settings.runtime_class} has to exist."
+    elif settings.gpu:
+        yield "Runtime: on k3s, pods reach their GPU only with --runtime-class nvidia."
     if settings.secrets:
         names = ", ".join(settings.secrets)
         yield f"Variables: the pods get those in these Secrets, which have to exist: {names}."

@@ -109,13 +109,14 @@ def pod_template(
     downloads = [_download(settings, mount) for mount in mounts if mount.download]
     copies = [_copy(settings, mount) for mount in mounts if mount.copy_of is not None]
     tolerations = [*settings.tolerations]
-    if any(map(_has_gpu, containers)):
+    if has_gpu := any(map(_has_gpu, containers)):
         tolerations.append(GPU_TOLERATION)
     spec = {
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
         "securityContext": POD_SECURITY,
         "priorityClassName": settings.priority_class or None,
+        "runtimeClassName": settings.runtime_class if has_gpu and settings.runtime_class else None,
         "imagePullSecrets": [{"name": settings.pull_secret}] if settings.pull_secret else None,
         "nodeSelector": dict(settings.node_selector) or None,
         "tolerations": tolerations or None,

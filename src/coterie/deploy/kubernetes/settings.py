@@ -65,6 +65,7 @@ class Settings:
     storage_class: str = ""
     shared_volume: bool = False
     priority_class: str = ""
+    runtime_class: str = ""  # of the pods with a GPU
     tolerations: Sequence[Fields] = ()
     node_selector: Mapping[str, str] = field(default_factory=dict)
     secrets: Sequence[str] = ()  # Their keys become environment variables.

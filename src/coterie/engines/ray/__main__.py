@@ -31,7 +31,7 @@ from coterie.engines.ray import placement
 from coterie.engines.ray.actor_errors import failure_reason
 from coterie.engines.ray.cluster_probe import local_cpus
 from coterie.engines.ray.node_agent import AgentLaunchSpec, NodeAgent
-from coterie.engines.ray.placement import CPU, SLOW_START_S, AgentPlacement, AgentSlot, Node
+from coterie.engines.ray.placement import SLOW_START_S, AgentPlacement, AgentSlot, Node
 from coterie.errors import EXIT_REFUSED, JobError
 from coterie.machine.dependencies.patching import patched
 from coterie.machine.dependencies.private_names import require, resolve
@@ -209,7 +209,7 @@ class AgentPlacer:
         self._requested_nodes = requested
         if num_missing:
             engine = self._job.engine
-            bundle = {CPU: placement.required_cpus(engine), **engine.resources}
+            bundle = placement.requested_resources(self._placements, engine)
             label_selector = {**engine.labels, "ray.io/node-id": f"!in({ids})"}
             self._node_request = placement_group(
                 [bundle] * num_missing,

@@ -202,7 +202,16 @@ def plan_placements(
     if engine.most == "all" or engine.most == "auto":
         return AgentPlacementPlan(tuple(free_slots), 0)
     num_wanted = max(0, engine.most - num_kept)
+    free_slots.sort(key=lambda slot: -slot.num_gpus)  # A head without a GPU may come first by name.
     return AgentPlacementPlan(tuple(free_slots[:num_wanted]), max(0, num_wanted - len(free_slots)))
+
+
+def requested_resources(
+    placements: Mapping[str, AgentPlacement], engine: Engine
+) -> dict[str, float]:
+    """Return what to ask an autoscaler for, which includes a GPU once an agent has had one."""
+    has_gpu = any(each.slot.num_gpus for each in placements.values())
+    return {CPU: required_cpus(engine), **({GPU: 1.0} if has_gpu else {}), **engine.resources}
 
 
 def next_placement(
