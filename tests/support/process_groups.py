@@ -31,10 +31,10 @@ class ObservedInbox(Inbox):
 class Peer:
     """A member with its transport, inbox and thread."""
 
-    def __init__(self, address: str = HERE, name: str = "") -> None:
+    def __init__(self, address: str = HERE, name: str = "", encrypts: bool = True) -> None:
         self.name = name
         self.inbox = ObservedInbox()
-        self.transport = PeerToPeerTransport(address, self.inbox)
+        self.transport = PeerToPeerTransport(address, self.inbox, encrypts)
         self._thread = ThreadPoolExecutor(1)
 
     def begin(self, act: Callable[..., Any], *args: Any) -> Future[Any]:

@@ -345,8 +345,8 @@ class Job(JobSection):
     """A folder of keys written by `coterie keys`. By default the run generates its own keys."""
     encrypt: Flag = True
     """Whether to encrypt the updates that agents on different machines send to each other. Turn it
-    off only on a fast network that you trust. Connections to the coordinator are always encrypted,
-    whereas NCCL and knowledge updates on Kafka never are."""
+    off only on a fast network that you trust. Connections to the coordinator are always encrypted.
+    Between machines, NCCL and Kafka need `false`."""
     share_data: Flag | None = None
     """Whether to send samples to agents on other machines that lack the data. By default, samples
     are sent only in a pool, on Ray, or if the run is started with `--invite`."""

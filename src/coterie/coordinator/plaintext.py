@@ -1,38 +1,35 @@
-"""Warns about traffic between machines that Coterie cannot encrypt."""
+"""Says what a plan would gain from NCCL, which needs --no-encrypt between machines."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from dataclasses import replace
 
-from coterie.coordinator.state.base_run import BaseRun
+from coterie.coordinator.state.planning import uses_server
 from coterie.coordinator.state.run_state import Run
 from coterie.machine.network.addresses import host_of
-from coterie.runs.log import events
-from coterie.transport.control.messages import Hello
+from coterie.sync.parser import parse
+from coterie.world import Decision
 
-NCCL_WARNING = (
-    "NCCL cannot encrypt the gradients that it sums between the GPUs of different machines. On a "
-    "network that you do not trust, use a VPN or the strategy `parameter-server`. Pass "
-    "--no-encrypt to confirm that you trust the network."
-)
-KAFKA_WARNING = (
-    "Knowledge updates are not encrypted on their way through Kafka. Remove `knowledge.store` from "
-    "the job, or pass --no-encrypt to confirm that you trust the network."
+MAX_SLOW_BYTES_PER_S = 1.25e8  # Encrypting keeps up with a link of 1 Gbit/s.
+NCCL_REASON = (
+    "Updates pass through main memory, because NCCL cannot encrypt them. On a network that you "
+    "trust, --no-encrypt allows NCCL, which would {gain}."
 )
 
 
-def warn_of_kafka(run: BaseRun) -> None:
-    """Warn if a job that should be encrypted sends its updates through a broker."""
-    job = run.job
-    if job.encrypt and job.knowledge and job.knowledge.store and job.agents.num_requested != 1:
-        run.outbox.log(events.RunWarning(text=KAFKA_WARNING))
-
-
-def warn_of_nccl(run: Run, members: Sequence[Hello]) -> None:
-    """Warn once if a group that should be encrypted may use NCCL across machines."""
-    membership = run.membership
-    if not run.job.encrypt or membership.server.is_used or membership.has_warned_of_nccl:
-        return
-    if len({host_of(hello.endpoint) for hello in members if hello.device.startswith("cuda")}) > 1:
-        membership.has_warned_of_nccl = True
-        run.outbox.log(events.RunWarning(text=NCCL_WARNING))
+def with_encryption_reason(run: Run, decision: Decision) -> Decision:
+    """Add to a plan what NCCL could gain, if only encryption rules it out."""
+    option = decision.chosen
+    members = run.membership.members
+    hellos = [members[name].hello for name in option.shares if name in members]
+    has_only_gpus = all(hello.device.startswith("cuda") for hello in hellos)
+    is_spread = len({host_of(hello.endpoint) for hello in hellos}) > 1
+    if not (run.job.encrypt and has_only_gpus and is_spread) or uses_server(parse(option.strategy)):
+        return decision
+    links = decision.world.subset(tuple(option.shares)).links
+    if any(link.bytes_per_s <= MAX_SLOW_BYTES_PER_S for link in links):
+        gain = "gain little on links of this speed"
+    else:
+        fraction = (option.exchange_s - option.hidden_s) / option.round_s
+        gain = f"save at most {fraction:.0%} of the time"
+    return replace(decision, reasons=(*decision.reasons, NCCL_REASON.format(gain=gain)))

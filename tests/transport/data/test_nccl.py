@@ -6,9 +6,10 @@ Members are threads of one process, each with its own transport; Gloo and its so
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
@@ -149,6 +150,19 @@ def test_gpus_are_summed_by_nccl_and_all_else_in_main_memory(pair: list[Peer]) -
     assert sorted(Nccl.summed) == [1, 1, 3, 3], "a probe comes first"
     results([p.begin(p.transport.all_reduce, torch.ones(5)) for p in pair])
     assert 5 not in Nccl.summed
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has several loopback addresses.")
+@pytest.mark.parametrize("encrypts", [True, False])
+def test_nccl_joins_two_machines_only_without_encryption(
+    encrypts: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie.transport.data.nccl.interface_of", lambda address: "lo")
+    pair = [Peer("127.0.0.1", "ann", encrypts), Peer("127.0.0.2", "bob", encrypts)]
+    with closing(pair[0]), closing(pair[1]):
+        form(pair, OWN)
+        assert total(pair) == [[2.0] * 3] * 2
+    assert bool(Nccl.summed) != encrypts
 
 
 def test_nccl_listens_on_the_agents_interface_alone(pair: list[Peer]) -> None:

@@ -43,6 +43,7 @@ from coterie.coordinator.decisions.timed_support import (
 )
 from coterie.coordinator.main_process import required_agent, resting_agents
 from coterie.coordinator.owners import add_owners, assign_owners, log_owners
+from coterie.coordinator.plaintext import with_encryption_reason
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.planning import Measurements, PlanningState
 from coterie.coordinator.state.run_report import decision_to_event
@@ -92,6 +93,7 @@ def decide_plan(run: Run, cause: str) -> None:
         withdraw_guesses(run, unsafe)
         decision = _make_decision(run, plannable_world(run), cause)
     decision = with_fixed_rounds_reason(run, with_script_reasons(run, add_owners(run, decision)))
+    decision = with_encryption_reason(run, decision)
     advise_declaration(run, decision)
     if parse(decision.chosen.strategy).is_timed:
         shares = dict(queue_batches(run, decision.chosen.shares))

@@ -17,7 +17,6 @@ from coterie.coordinator.decisions.preferences import MIN_CHANGE_GAIN
 from coterie.coordinator.decisions.replanning import decide_plan, would_gain
 from coterie.coordinator.decisions.simulators import must_end_rollouts
 from coterie.coordinator.main_process import follow_group, lost_main_state, resting_agents
-from coterie.coordinator.plaintext import warn_of_nccl
 from coterie.coordinator.rounds.evaluate_and_save import continue_from_copy
 from coterie.coordinator.rounds.frozen_weights import fetch_frozen_nearby
 from coterie.coordinator.rounds.local_steps import has_lost_local_steps, rule_out_local_steps
@@ -59,7 +58,6 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
     _note_holders(run, present)
     if run.has_begun:
         run.progress.late_members |= set(present) - set(membership.group.members)
-    warn_of_nccl(run, [membership.members[name].hello for name in present])
     membership.checks.begin_group(membership.up_to_date & {*present} & {*membership.group.members})
     previous = membership.group
     membership.group = _next_group(run, present, at_once, must_sync)

@@ -14,7 +14,6 @@ from typing import Any
 
 from coterie.config.job import Job
 from coterie.coordinator.admission import IdentityQueries
-from coterie.coordinator.plaintext import warn_of_kafka
 from coterie.coordinator.separate.placement import LearnerPlacement, record_affinity, update_groups
 from coterie.coordinator.separate.run_state import LearnerState, SeparateRun, files_of
 from coterie.coordinator.stalled_agents import StalledAgents
@@ -84,7 +83,6 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         """Start the clock."""
         run = self.run
         run.now_s = run.started_s = run.training_began_s = now_s
-        warn_of_kafka(run)
         wait = Wait(
             lambda: run.has_begun,
             f"{run.num_agents} agents to build their tasks",

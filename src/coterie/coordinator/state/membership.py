@@ -158,7 +158,6 @@ class GroupMembership(AgentRegistry):
         super().__init__()
         self.server.is_used = uses_server
         self.has_equal_optimizers = has_equal_optimizers  # whether all hold the same state
-        self.has_warned_of_nccl = False
         self.is_reconnecting = False  # the coordinator has restarted, and waits for its agents
 
         self.group = Membership(version=0, members=())

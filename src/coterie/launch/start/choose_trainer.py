@@ -44,6 +44,7 @@ from coterie.machine.compute.memory_limit import limit_environment
 from coterie.machine.console.terminal import outliving_terminal
 from coterie.machine.dependencies.torch_import import import_torch, reuse_freed_memory
 from coterie.machine.host.keep_awake import keep_awake
+from coterie.machine.network.addresses import host_of, is_loopback
 from coterie.migrations.ddp_scripts import migrate_script_meta
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.manifest import read_meta
@@ -142,6 +143,7 @@ def check_launch(job: Job, resume: Path | None) -> tuple[Job, ResumePoint | None
     _announce_device(job)
     job = _resolve_auto_values(job)
     _check_backup(job)
+    check_kafka(job)
     check_named_code(job)
     check_offered(job)
     check_installed(job)
@@ -170,6 +172,17 @@ def _announce_device(job: Job) -> None:
     if is_alone and may_use_gpu():  # It probably trains here, so no child needs to ask PyTorch.
         import_torch("coterie.machine.compute.torch_device")
     announce_device(num_agents=None if job.agents.local == "auto" else job.agents.local)
+
+
+def check_kafka(job: Job) -> None:
+    """Raise JobError if a job that must be encrypted sends its updates to a remote broker."""
+    if job.encrypt and job.knowledge and job.knowledge.store and job.agents.num_requested != 1:
+        brokers = job.knowledge.store.split("/")[2].split(",")
+        if not all(is_loopback(host_of(each)) for each in brokers):
+            raise JobError(
+                "Knowledge updates cannot be encrypted on their way through Kafka. Remove "
+                "`knowledge.store` from the job, or pass --no-encrypt if you trust the network."
+            )
 
 
 def _check_backup(job: Job) -> None:

@@ -1,7 +1,7 @@
 """The peer-to-peer transport: groups that are rebuilt on lasting links when the membership changes.
 
-Tensors travel through main memory, except that NCCL sums them if each agent has its own GPU. The
-shape suffix N stands for the values of a vector.
+Tensors travel through main memory, except that NCCL sums them if each agent has its own GPU and
+they need no encryption. The shape suffix N stands for the values of a vector.
 
 No call has a time limit, because a large model may take hours over a slow link, and an agent may
 compute for a long time before it takes part. A wait ends when the peer's machine has been silent,
@@ -57,6 +57,7 @@ class PeerToPeerTransport:
         self, address: str, inbox: Inbox, encrypts: bool = True, coordinator_host: str = ""
     ) -> None:
         self._inbox = inbox
+        self._encrypts = encrypts
         self.coordinator_host = coordinator_host
         self.links = PeerLinks(address, encrypts, coordinator_host)
         self._membership: _Membership | None = None
@@ -225,6 +226,8 @@ class PeerToPeerTransport:
         if participants not in self._nccl_groups:
             device_by_member = dict(zip(membership.members, membership.devices, strict=False))
             can_connect = have_own_gpus([device_by_member.get(m, "") for m in participants])
+            if self._encrypts and len(set(self._group(among).channel.hosts)) > 1:
+                can_connect = False  # NCCL cannot encrypt.
             self._nccl_groups[participants] = (
                 self._connect_nccl(participants, vector_N.new_zeros(1)) if can_connect else None
             )
