@@ -181,7 +181,7 @@ def test_dates_without_the_time_that_the_model_reads_are_reported():
     column = fit([f"{day} {n % 24:02}:00" for n, day in enumerate(DAYS)])
     assert "midnight" in warnings(column, DAYS)
     assert not warnings(column, [""])
-    assert not warnings(fit(DAYS), DAYS)
+    assert not warnings(fit(DAYS, split=Split("none")), DAYS)
 
 
 def test_an_edited_date_column_asks_for_its_order():

@@ -20,12 +20,14 @@ from coterie.serving.loading.delivery import (
     Probe,
     checking,
     compare,
-    held_out_inputs,
+    held_out_batch,
     short_texts,
 )
 from coterie.serving.loading.source import Source
 from coterie.stages.training.step import Pipelines
 from coterie.stages.training.task import SplitTask, StageBatch
+from coterie.tasks.supervised import Supervised
+from coterie.types import Batch
 
 
 @dataclass(frozen=True)
@@ -42,10 +44,7 @@ class StageOutputs:
         """Pass a few held-out samples through the stages, unless the test set is a stream."""
         spec = job.task
         if not isinstance(spec, LanguageModelSpec):
-            if not (inputs := held_out_inputs(task.data)):
-                return None
-            parts = await stages.predict(torch.split(next(iter(inputs.values())), max_tokens))
-            return cls(Probe.of_inputs(inputs), [torch.cat(parts)])
+            return await cls._of_own_model(task.data, stages, max_tokens)
         if not spec.objective:
             texts = short_texts(task.data.examples.validation[:NUM_SAMPLES])
             batches = [_batch(each, example_lengths=[len(each) - 1]) for each in texts]
@@ -54,6 +53,19 @@ class StageOutputs:
         scores = await stages.score([*map(_batch, texts)], {"uses_adapter": True})
         loss = -torch.cat([each["logprobs"] for each in scores]).mean()
         return cls(Probe.of_texts(texts, spec.temperature), [loss])
+
+    @classmethod
+    async def _of_own_model(
+        cls, task: Supervised, stages: Pipelines, max_tokens: int
+    ) -> StageOutputs | None:
+        """Compare the loss, because a whole model may skip the padding that stages compute."""
+        if (data := held_out_batch(task)) is None:
+            return None
+        inputs, targets = data
+        predictions = torch.cat(await stages.predict(torch.split(inputs, max_tokens)))
+        loss = task.judge(predictions, targets, torch.device("cpu"))
+        batch = Batch(data, len(inputs))
+        return cls(Probe(lambda module: [task.loss(module, batch)], is_loss=True), [loss.detach()])
 
     def check(self, job: Job, task: SplitTask, run: Path) -> None:
         """Open the run's last checkpoint if the whole model fits here, and compare it."""

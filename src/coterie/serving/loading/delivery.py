@@ -133,8 +133,7 @@ def check_delivery(run: Path, task: Any, trained: nn.Module, learner: str = "") 
             trained = trained.get_submodule("encoder")
         if (build := _builder(source, task, weights, trained)) and _has_room(source, trained):
             probe = _probe(source, task, trained)
-            with fork_random_state():
-                expected = probe.outputs_of(trained)
+            expected = probe.outputs_of(trained)
             compare(source, probe, expected, build)
 
 
@@ -207,10 +206,10 @@ def _probe(source: Source, task: Any, trained: nn.Module) -> Probe:
     if isinstance(source.spec, HubSpec):  # Only its loss passes samples through its processor.
         batch = Batch(gather(task.test, _first(task.test), task.collate), len(_first(task.test)))
         return Probe(lambda module: [task.loss(module, batch)], is_loss=True)
-    inputs = held_out_inputs(task)
-    if inputs is None:
-        inputs = dict(make_up_inputs(trained, source.signature() or Signature(), NUM_SAMPLES))
-    return Probe.of_inputs(inputs)
+    if (data := held_out_batch(task)) is not None:
+        return Probe.of_inputs(name_inputs(data))
+    signature = source.signature() or Signature()
+    return Probe.of_inputs(dict(make_up_inputs(trained, signature, NUM_SAMPLES)))
 
 
 def short_texts(examples: Sequence[Any]) -> list[Tensor]:
@@ -218,14 +217,14 @@ def short_texts(examples: Sequence[Any]) -> list[Tensor]:
     return [torch.tensor(each["input_ids"][:NUM_TOKENS].tolist()) for each in examples]
 
 
-def held_out_inputs(task: Any) -> dict[str, Tensor] | None:
-    """Return the inputs of the first held-out samples, or None for a stream or an environment."""
+def held_out_batch(task: Any) -> Any:
+    """Return a batch of the first held-out samples, or None for a stream or an environment."""
     task = next(iter(task.tasks.values())) if is_multi_task(task) else task
     dataset = next((each for each in datasets_of(task, "test") if isinstance(each, MapStyle)), None)
     if dataset is None or isinstance(dataset, Streamed):
         return None
     collate = getattr(task, "collate", None) or default_collate
-    return name_inputs(gather(dataset, _first(dataset), collate))
+    return gather(dataset, _first(dataset), collate)
 
 
 def _first(dataset: MapStyle) -> range:
