@@ -53,6 +53,12 @@ def test_a_split_model_waits_for_one_agent_per_stage():
     assert inviting_job(job, [], has_local_agents=False).agents.remote == 3
 
 
+def test_a_split_run_does_not_advise_an_option_that_it_refuses(desk):
+    job = inviting_job(load_job(desk.job()), [])
+    assert "--no-share-data" in invite_codes._describe_sharing(job, is_split=False)[0]
+    assert invite_codes._describe_sharing(job, is_split=True) == []
+
+
 def test_a_resumed_federation_invites_only_the_remaining_guests(desk):
     job = inviting_job(load_job(desk.job(**FEDERATED, federation={"guests": ["ann", "bob"]})), [])
     assert not job.share_data

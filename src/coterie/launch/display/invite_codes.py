@@ -141,7 +141,8 @@ def inviting(
             )
             with suppress(JoinError):  # The run has already ended, and has removed its keys.
                 inviter = _make_inviter(job, Path(event["folder"]), printer.tell)
-                write_output(None, offer_lines(event.get("offers", ())) + _describe_sharing(job))
+                sharing = _describe_sharing(job, is_split=event.get("is_split", False))
+                write_output(None, offer_lines(event.get("offers", ())) + sharing)
                 if not (early and early.admit(inviter, printer)):
                     server.start(inviter, at, printer.show)
         elif event["kind"] == "agent" and inviter is not None:
@@ -151,13 +152,15 @@ def inviting(
         yield show
 
 
-def _describe_sharing(job: Job) -> list[str]:
+def _describe_sharing(job: Job, is_split: bool) -> list[str]:
     if job.federation is not None:
         from coterie.config.user_code import read_sources
         from coterie.federation.terms import Terms
 
         files = ", ".join(read_sources(Terms.of(job).job_at(job.root)))
         return [f"Each guest needs its own code, and a copy of {files}."] if files else []
+    if is_split:  # Such a run refuses --no-share-data.
+        return []
     if job.share_data:
         return ["To keep the samples on this machine, pass --no-share-data."]
     return ["Each machine needs its own copy of the data, because `share_data` is off."]

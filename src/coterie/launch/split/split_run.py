@@ -327,6 +327,7 @@ class SplitLoop:
         resumed = self._resumed
         start = replace(self._record.start_event(job.strategy), endpoint=endpoint)
         start.offers = offers or events.OPTIONAL
+        start.is_split = True
         if self.before_crash and resumed is None:
             start.resumed_from = "its start"
             start.resumed_round = 0

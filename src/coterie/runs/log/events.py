@@ -65,6 +65,8 @@ class Run(Record, kind="run"):
     """The address to which agents or guests connect."""
     offers: Sequence[str] = OPTIONAL
     """What machines that join can receive, if the run awaits any."""
+    is_split: bool = OPTIONAL
+    """Whether the agents hold stages or roles, and get all samples from the coordinator."""
     cores: float = OPTIONAL
     """The CPU cores that the coordinator's machine grants."""
     memory_bytes: int = OPTIONAL
