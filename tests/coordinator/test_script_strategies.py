@@ -59,7 +59,7 @@ def test_the_first_rounds_have_one_step_and_only_the_plan_speaks_of_an_approxima
 
 
 def test_a_script_stays_exact_if_approximating_would_save_only_seconds(harness):
-    h = start(harness, num_train=256, bytes_per_s=1000.0)
+    h = start(harness, num_train=256, bytes_per_s=400.0)
     assert is_exact(parse(h.events_of("block")[0]["strategy"]))
     assert "and saves 5 s" in h.run.planning.decisions[0].reasons[-1]
 

@@ -224,7 +224,7 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
         return best
     # A script that states no length may end with the current epoch.
     num_begun = (run.progress.ledger.next_epoch + 1) * world.num_train
-    return prefer_exact(best, run.layout, max(num_begun, world.num_steps * world.batch))
+    return prefer_exact(best, run.layout, max(num_begun, known_script_steps(run) * world.batch))
 
 
 def _needs_common_rounds(run: Run) -> bool:

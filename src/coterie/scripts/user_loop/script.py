@@ -33,8 +33,8 @@ from coterie.training.random_state import repeatable
 from coterie.transport.control.messages import Goodbye, JobRefused, RunFailed, ScriptEndedEarly
 
 MISSING_FILE = (
-    ". If this machine lacks the data, copy it here, or create the dataset with "
-    "`coterie.shared_dataset` and start the run with --share-data"
+    ". If this machine lacks the data, copy it here, send it with --input, or create the dataset "
+    "with `coterie.shared_dataset` and start the run with --share-data"
 )
 REPEATED_ERROR = (
     "Every agent runs the whole script, and this one has ended without sharing any work, so its "
