@@ -63,7 +63,7 @@ def test_the_results_are_those_of_one_machine(tmp_path, event):
         if event == "resume":
             run.process.terminate()
             run.wait()
-            run = desk.start("run", "--exact", "--agents", 1, "--resume", "train.py")
+            run = desk.start("run", "--exact", "--agents", 1, "--no-invite", "--resume", "train.py")
         assert run.wait() == 0, run.output
     alone = desk.folder.with_name("alone")
     lines, expected = (each.read_text().splitlines() for each in (log, alone / "log.txt"))
