@@ -1,7 +1,6 @@
 """A loop sees whole batches and outputs, while each agent computes only its rows of the model."""
 
 import threading
-from collections import defaultdict
 from functools import partial
 
 import pytest
@@ -18,52 +17,17 @@ from coterie.scripts.user_loop.calls import call_trial, divided_calls, outputs
 from coterie.scripts.user_loop.calls.rows import Arguments
 from coterie.scripts.user_loop.steps.step_collectives import TRAINING
 from coterie.transport.control import messages
-from tests.support.plain_loops import initialised, seeded
+from tests.support.divided_models import SIZES, Centring, Keeping, Net, Sampling, Squeezing, X, Y
+from tests.support.plain_loops import initialised
 from tests.support.script_threads import STOP, ThreadAgent, group, offer, run_agents, steps
 
-X = torch.randn(32, 3, generator=seeded(), dtype=torch.float64)
-Y = (X[:, 0] > 0).long() + (X[:, 1] > 1)
 CALL_STEPS = {"loss_reduction": "auto"}
-
-
-SIZES = defaultdict(list)  # of the first layer's inputs, by thread
-
-
-class CountingLinear(nn.Linear):
-    def forward(self, x):
-        SIZES[threading.current_thread()].append(len(x))
-        return super().forward(x)
-
-
-class Net(nn.Module):
-    def __init__(self, norm=nn.Identity):
-        super().__init__()
-        self.layers = nn.Sequential(CountingLinear(3, 4), norm(4), nn.Tanh(), nn.Linear(4, 3))
-
-    def forward(self, x):
-        return self.layers(x)
 
 
 class OwnLoss(Net):
     def forward(self, x, y):
         logits = self.layers(x)
         return {"loss": F.cross_entropy(logits, y, ignore_index=1), "logits": logits}
-
-
-class Squeezing(Net):
-    def forward(self, x):
-        return self.layers(x).squeeze()
-
-
-class Centring(Net):
-    def forward(self, x):
-        return self.layers(x - x.mean(0))
-
-
-class Keeping(Net):
-    def forward(self, x):
-        self.hidden = self.layers[0](x)
-        return self.layers[1:](self.hidden)
 
 
 class Codebook(Net):
@@ -345,12 +309,6 @@ def test_a_trial_leaves_the_parameters_as_they_were():
 class Mixup(Net):
     def forward(self, x):
         return self.layers(x + x[torch.randperm(len(x))] if self.training else x)
-
-
-class Sampling(Net):
-    def forward(self, x):
-        mean = self.layers(x)
-        return mean + torch.randn_like(mean), mean
 
 
 class Causal(Net):

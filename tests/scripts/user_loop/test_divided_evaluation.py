@@ -14,16 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from coterie.agents.runtime import effects
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.calls import divided_evaluation
-from tests.scripts.user_loop.test_divided_calls import (
-    SIZES,
-    Centring,
-    Keeping,
-    Net,
-    Sampling,
-    Squeezing,
-    X,
-    Y,
-)
+from tests.support.divided_models import SIZES, Centring, Keeping, Net, Sampling, Squeezing, X, Y
 from tests.support.plain_loops import initialised
 from tests.support.script_threads import STOP, ThreadAgent, group, offer, run_agents, steps
 
