@@ -373,7 +373,9 @@ def event_kinds() -> Iterator[str]:
     )
     yield (
         "In a [long run](../guides/runs.md#long-runs), older events are merged. A merged event has "
-        "the field `merged`, which counts the events that it stands for, and `seq` then has gaps."
+        "the field `merged`, which counts the events that it stands for, and `seq` then has gaps. "
+        "A program that follows the log must open it again when it is replaced, and skip the "
+        "values of `seq` that it has seen."
     )
     source = inspect.getsource(events)
     for heading, kind in re.findall(r'^# -- (.*?) -+$|^class .*kind="(\w+)"', source, re.MULTILINE):

@@ -281,9 +281,12 @@ def test_a_whole_model_in_this_process_has_the_memory_limit(root):
 
 
 @pytest.mark.slow
-def test_finetune_never_loads_the_whole_model(root, threads, monkeypatch):
+def test_finetune_never_loads_a_whole_model_that_has_no_room(root, threads, monkeypatch):
     monkeypatch.chdir(root)
-    monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_pretrained", None)
+    monkeypatch.setattr("coterie.launch.split.split_delivery.free_bytes", lambda device: 0)
+    monkeypatch.setattr(
+        transformers.AutoModelForCausalLM, "from_pretrained", lambda *_, **__: pytest.fail("loaded")
+    )
     command = "finetune base chats.jsonl --agents 2 --stages 2 --bits 16 --steps 1 --name big"
     result = CliRunner().invoke(app, command.split())
     assert result.exit_code == 0, result.output

@@ -428,10 +428,22 @@ def test_state_that_no_checkpoint_holds(agents):
     write_own(sensors_task("Annealed"), until={"epochs": 2}, agents=agents)
     summary = json.loads(run("train own.yaml --json", 1).stdout.splitlines()[-1])
     assert "gives other outputs" in summary["error"]
+    run("train own.yaml --resume", 1)  # It takes no step, and so has nothing to compare.
     with pytest.raises(Refused, match="Register that state as a buffer"):
         command("evaluate own held.csv")
     found = command("evaluate own held.csv --model zoo:restored")
     assert found["test_loss"] == pytest.approx(summary["best"][0]["value"], rel=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_such_state_in_one_of_two_separate_agents():
+    tasks = {"bad": sensors_task("Annealed"), "good": sensors_task()}
+    write_own({"kind": "separate", "tasks": tasks}, until={"epochs": 2}, agents=2)
+    assert "gives other outputs" in run("train own.yaml --json", 1).stdout
+    command("evaluate own/good held.csv")
+    with pytest.raises(Refused, match="Register that state as a buffer"):
+        command("evaluate own/bad held.csv")
 
 
 def test_a_random_model_is_delivered():

@@ -89,7 +89,8 @@ def test_a_job_fails_only_while_its_model_differs(kind, monkeypatch):
     assert (result.exit_code, "gives other outputs" in result.summary["error"]) == (1, True)
     with pytest.raises(coterie.JobError, match="gives other outputs"):
         coterie.load("own/a" if kind == "separate tasks" else "own")
-    assert start(JOBS[kind], result.folder).exit_code == 0
+    until = {"rounds" if kind == "federation" else "steps": 4}
+    assert start({**JOBS[kind], "until": until}, result.folder).exit_code == 0
 
 
 @pytest.mark.parametrize("data", ["rows.csv --label answer", "rows.csv --label amount", "photos"])

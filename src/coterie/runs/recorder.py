@@ -44,7 +44,7 @@ from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, CheckpointWriter
 from coterie.runs.checkpoints.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.runs.checkpoints.file_data import FileData
-from coterie.runs.folder.delivery import NOT_REPRODUCED, is_undeliverable
+from coterie.runs.folder.delivery import NOT_REPRODUCED, is_undeliverable, renew_check
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.parent import read_parent
@@ -120,6 +120,7 @@ class RunRecorder:
         self._next_poll_s = -math.inf
         self.num_polls = 0  # It shows another thread that the run's loop is not stuck.
         self.has_checkpoints = True  # A batch job keeps its rows elsewhere.
+        self._marked_round: int | None = None  # from which an undeliverable run was resumed
         self._num_steps = 0  # in the last `progress` event
         self._loss: float | None = None  # in that event
         self._log_lock = threading.RLock()  # That thread reports a stall.
@@ -153,6 +154,8 @@ class RunRecorder:
         if parent := read_parent(self.folder):
             fields["parent"] = parent.model_dump()
         self._is_running = True
+        if is_undeliverable(self.folder):
+            self._marked_round = (fields | event.fields()).get("resumed_round")
         self.log(events.Run(**fields | event.fields(), format_version=FORMAT_VERSION))
         if resumed is not None:
             self.log_changes(resumed)
@@ -260,6 +263,9 @@ class RunRecorder:
                 the next regular one.
         """
         began_s = time.monotonic()
+        if self._marked_round is not None and data.meta["round"] > self._marked_round:
+            self._marked_round = None  # Without new steps, the lost state would not show again.
+            renew_check(self.folder)
         self._writer.add(data)
         self._log_checkpoints(wait or not is_logged, is_logged)
         if is_logged:

@@ -76,7 +76,7 @@ class StageOutputs:
             room_bytes = min(room_bytes, job.agents.memory or room_bytes)
             if LOADING_COPIES * task.size.params * torch.float32.itemsize <= room_bytes:
                 source = Source.find(run)
-                load = partial(load_trained, source, LATEST)
+                load = partial(load_trained, source, LATEST, is_checking=True)
                 compare(source, self.probe, self.outputs, lambda: load().module)
 
 

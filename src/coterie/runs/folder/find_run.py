@@ -23,7 +23,7 @@ OWN_FILES = re.compile(
     r"|[\w-]+\.guest\.key|([\w-]+\.)?privacy\.json|machines\.json|\.server\.json"
     r"|final\.safetensors|tracker-\w+\.(json|partial|log(\.1)?)|events\.out\.tfevents\..+"
     r"|(terms|scoring|parent)\.json|invited|\.backup|\.queued|\.save|\.stop"
-    r"|events\.index(\.[0-9a-f]{8})?|split\.hashes|\.undeliverable(-.+)?"
+    r"|events\.index(\.[0-9a-f]{8})?|split\.hashes|\.undeliverable.*"
     r"|opposite-best(-.+)?\.(safetensors|json)|\..+\.[0-9a-f]{8}\.partial"
 )
 

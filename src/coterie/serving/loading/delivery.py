@@ -29,7 +29,7 @@ from coterie.debug_log import log_fallback
 from coterie.errors import CheckpointError
 from coterie.machine.compute.torch_device import fork_random_state, free_bytes, is_out_of_memory
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
-from coterie.runs.folder.delivery import mark_of
+from coterie.runs.folder.delivery import record_verdict
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
 from coterie.serving.inputs.preprocessing import arrange_inputs
@@ -141,10 +141,7 @@ def compare(
     source: Source, probe: Probe, expected: Sequence[Tensor], build: Callable[[], nn.Module]
 ) -> None:
     """Build the delivered model, and mark its run unless it gives the expected outputs."""
-    mark = mark_of(source.path, source.learner)
-    mark.unlink(missing_ok=True)  # The user may have corrected the model before a resume.
-    if _differs(probe, expected, build):
-        mark.touch()
+    record_verdict(source.path, source.learner, _differs(probe, expected, build))
 
 
 def _differs(probe: Probe, expected: Sequence[Tensor], build: Callable[[], nn.Module]) -> bool:
@@ -202,7 +199,8 @@ def _has_room(source: Source, trained: nn.Module) -> bool:
 def _probe(source: Source, task: Any, trained: nn.Module) -> Probe:
     if isinstance(source.spec, LanguageModelSpec):
         samples = task.test_samples
-        return Probe.of_texts(short_texts([samples[n] for n in _first(samples)]))
+        texts = short_texts([samples[n] for n in _first(samples)])
+        return Probe.of_texts(texts or [torch.arange(NUM_TOKENS)])  # An owner may have no data.
     if isinstance(source.spec, HubSpec):  # Only its loss passes samples through its processor.
         batch = Batch(gather(task.test, _first(task.test), task.collate), len(_first(task.test)))
         return Probe(lambda module: [task.loss(module, batch)], is_loss=True)

@@ -161,8 +161,12 @@ def load_trained(
     device: str | None = None,
     model: ModelSource | None = None,
     bits: int | None = None,
+    is_checking: bool = False,
 ) -> TrainedModel:
-    """Build the model of a source, load its weights, and move it to a device."""
+    """Build the model of a source, load its weights, and move it to a device.
+
+    With `is_checking`, a model also opens if an earlier check has found it to differ.
+    """
     if bits is not None:
         if model is not None:
             raise JobError("A language model is built from its configuration. Remove --model.")
@@ -172,7 +176,7 @@ def load_trained(
         return TrainedModel(module, source.newest_version(), source, Signature())
     stored, weights = read_stored(source, step, read_weights)
     signature = source.signature() or Signature()
-    if model is None:
+    if model is None and not is_checking:
         source.check_delivered()
     task = _policy_task(source, model)
     if task is not None and (model is None or isinstance(model, ReinforcementTask)):

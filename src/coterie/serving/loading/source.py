@@ -18,7 +18,7 @@ from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, downl
 from coterie.errors import JobError
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
 from coterie.runs.checkpoints.stored_weights import newest_version as newest_run_version
-from coterie.runs.folder.delivery import NOT_REPRODUCED, mark_of
+from coterie.runs.folder.delivery import NOT_REPRODUCED, is_marked
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, find_run, is_run
 from coterie.runs.folder.newest_run import names_run, take_newest_run
 from coterie.runs.signature import Signature, read_signature
@@ -155,7 +155,7 @@ class Source:
 
     def check_delivered(self) -> None:
         """Raise JobError if the run has found that its job does not build the trained model."""
-        if self.is_run and mark_of(self.path, self.learner).exists():
+        if self.is_run and is_marked(self.path, self.learner):
             raise JobError(f"{self.path}: {NOT_REPRODUCED}")
 
     def check_base(self) -> None:
