@@ -215,3 +215,18 @@ def test_links_are_not_judged_by_a_plan_for_another_group(harness):
     run.measurements.sync_cost = replace(run.measurements.sync_cost, slope=3.0)
     run.measurements.next_link_probe_s = 0.0
     assert not should_probe_links(run)
+
+
+def test_waits_within_steps_do_not_count_as_synchronisation(harness):
+    class Gathering(harness):
+        def _report(self, name):
+            for report in super()._report(name):
+                waits = {"exchange_s": report.exchange_s + 10.0, "in_steps_s": 10.0}
+                yield report.model_copy(update=waits)
+
+    h = Gathering(until=ENDLESS)
+    h.default_sample_s = 0.01
+    h.run_until_training()
+    h.sync_s = 0.02
+    h.run_until(lambda: len(h.events_of("pace")) > 24)
+    assert h.run.measurements.sync_overhead_s == pytest.approx(0.02, rel=0.1)

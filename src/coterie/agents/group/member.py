@@ -449,6 +449,7 @@ class GroupMember:
         self.waited_s = 0.0
         compute_s -= waited_s
         work.exchange_s += waited_s
+        self.pending_report.in_steps_s += waited_s
         work.compute_s += compute_s
         self.pending_report.padding_s += compute_s * self.learner.padding_fraction(batches)
         num_samples = sum(map(len, batches))

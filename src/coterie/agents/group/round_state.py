@@ -261,6 +261,7 @@ class PendingReport:
     compute_timings: list[ComputeTiming] = field(default_factory=list)
     excess_cost: float = 0.0  # see RoundReport
     padding_s: float = 0.0
+    in_steps_s: float = 0.0  # see RoundReport
     trained: tuple[TrainedEpoch, ...] | None = None  # see RoundReport
     background_s: float = 0.0
     _timing_began_s: float = 0.0  # of the latest timing
@@ -351,6 +352,7 @@ class PendingReport:
             loss=self.loss_sum / max(1, self.num_samples),
             compute_s=max(0.0, self.compute_s),  # differences of clocks may be just below 0
             exchange_s=max(0.0, self.exchange_s),
+            in_steps_s=max(0.0, self.in_steps_s),
             regroup_gap_s=self.gap_s,
             digest=self.digest,
             sketch=self.sketch,

@@ -124,10 +124,12 @@ def _record_timings(run: Run, name: str, report: RoundReport) -> None:
         if not timings:
             return
         batch, step_s = timings[-1]
+    # The waits within steps say nothing about the links, and would have them measured again.
+    sync_s = max(0.0, report.exchange_s - report.in_steps_s)
     run.measurements.member_timings.setdefault(name, MemberTimings()).add(
         batch=batch,
         step_s=step_s,
-        sync_s=max(0.0, report.exchange_s) / max(1, report.last_round - report.first_round + 1),
+        sync_s=sync_s / max(1, report.last_round - report.first_round + 1),
         num_steps=report.num_steps,
         step_timings=timings,
     )

@@ -302,6 +302,7 @@ class RoundReport(WireMessage):
     learning_rate: float | None = None  # the first parameter group's rate
     padding_s: NonNegative = 0.0  # the part of `compute_s` that went into padding
     input_s: NonNegative = 0.0  # the part of `compute_s` in which the device waited for batches
+    in_steps_s: NonNegative = 0.0  # the part of `exchange_s` that went into exchanges within steps
     transfer_s: NonNegative = 0.0  # further waits for samples, which `compute_s` leaves out
     sync_s: NonNegative = 0.0  # the part of `compute_s` in which an exchange took the only core
     excess_cost: float = 0.0  # the samples' work beyond that of average ones, in average samples
