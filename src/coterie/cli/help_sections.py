@@ -67,10 +67,16 @@ OPTION_SECTIONS = {
         **_TRAINING,
     },
     "run": {
-        EVERYDAY: "agents invite input env secret exact resume from name epochs seed alone set",
+        EVERYDAY: "agents invite exact resume from name epochs alone set",
+        "Training": "seed",
+        "Files and variables for other machines": "input env secret",
         **_TRAINING,
     },
-    "up": {EVERYDAY: "wait listen ship agents resume from name epochs seed set", **_TRAINING},
+    "up": {
+        EVERYDAY: "wait listen ship agents resume from name epochs set",
+        "Training": "seed",
+        **_TRAINING,
+    },
     "federate": {EVERYDAY: "simulate device invite resume from set", **_TRAINING},
     "join": {
         EVERYDAY: "at key accept-code name stay wait",
