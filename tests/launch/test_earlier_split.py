@@ -151,3 +151,20 @@ def test_a_run_from_a_parent_scores_no_trained_image():
     train[0].path.rename(train[-1].path.with_name("relabelled.png"))
     refusal = run("train", "photos", "--from", "photos", exit_code=2).stderr
     assert "already been trained on all" in " ".join(refusal.split())
+
+
+def test_rows_that_a_spreadsheet_has_rounded_are_still_known(sides):
+    def save(name, digits, numbers):
+        rows = (f"{(number + 1) / 7:.{digits}g},{number}.5\n" for number in numbers)
+        Path(name).write_text("x,y\n" + "".join(rows))
+
+    save("t.csv", 17, range(100))
+    run("train", "t.csv", "--label", "y", "--epochs", "1")
+    first = sides[-1]
+    save("t.csv", 15, range(100))
+    run("train", "t.csv", "--from", "t", "--epochs", "1")
+    assert sides[-1] == first
+    save("other.csv", 15, range(150))
+    assert "in 80 of its 150 rows" in run("evaluate", "runs/t", "other.csv").stderr
+    save("new.csv", 15, range(100, 150))
+    assert "was trained on" not in run("evaluate", "runs/t", "new.csv").stderr

@@ -23,9 +23,10 @@ Settings = dict[str, str | float]
 OPTION = re.compile(r"--?([A-Za-z][\w.-]*)(?:=(.*))?", re.DOTALL)
 # These keys affect neither what is learned nor how fast, or a run's data and parent show them.
 NOT_COMPARED = re.compile(
-    r"name|root|job_files|listen|track|keys_folder|start_from|share_data|backup_on"
-    r"|agents\.(remote|ship|key_minutes|in_pool|join_timeout_s)|script\.(order|launcher)"
-    r"|task\.(label_mean|label_std|template_date|columns\.\d+\..+)"
+    r"name|root|job_files|listen|track|keys_folder|start_from|share_data|backup_on|script_mode"
+    r"|agents\.(remote|invited|ship|key_minutes|in_pool|join_timeout_s)|script\.(order|launcher)"
+    r"|task\.(label_mean|label_std|template_date|encoding)"
+    r"|task\.columns\.\d+\..+"
 )
 COLUMN_NAME = re.compile(r"task\.columns\.(\d+)\.name")
 # Settings are listed in this order of their first parts, and all others follow.

@@ -157,6 +157,11 @@ class DataOptions:
         is_file_table = has_table_name or (bool(self.label) and not is_yaml)
         is_table = is_table_folder(path) if path.is_dir() else is_file_table
         pattern = f", or name the tables with a pattern such as '{path.as_posix()}/*.parquet'"
+        if is_yaml and self.encoding:
+            raise JobError(
+                f"{path} is a job file, to which --encoding does not apply. For its table, pass "
+                f"--set task.encoding={self.encoding} instead."
+            )
         for name in () if is_table else TABLE_OPTIONS:
             if getattr(self, name):
                 raise JobError(

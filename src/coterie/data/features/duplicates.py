@@ -35,8 +35,19 @@ def hash_cells(cells: Column, rows_S: NDArray[Any]) -> Hashes:
 
 
 def hash_values(values_S: NDArray[Any]) -> Hashes:
-    """Hash numbers or times that have been parsed. NaN counts as an empty cell."""
-    hashes_S: NDArray[np.int64] = (values_S.astype(np.float64) + 0.0).view(np.int64)
+    """Hash numbers or times that have been parsed. NaN counts as an empty cell.
+
+    A spreadsheet saves fewer digits than pandas, so fractions count only as far as float32 holds
+    them. Larger values, such as times and codes, keep all their digits.
+
+    >>> a, b, c, d = hash_values(np.array([4.466666666666667, 4.46666666666667, 2**30, 2**30 + 1]))
+    >>> bool(a == b), bool(c == d)
+    (True, False)
+    """
+    numbers_S = values_S.astype(np.float64)
+    is_small_S = np.abs(numbers_S) < 2**24
+    numbers_S[is_small_S] = numbers_S[is_small_S].astype(np.float32)
+    hashes_S: NDArray[np.int64] = (numbers_S + 0.0).view(np.int64)
     hashes_S[np.isnan(values_S)] = _hash_text("")
     return hashes_S.view(np.uint64)
 

@@ -183,8 +183,8 @@ def changed_order_warning(order_digest: int, meta: Mapping[str, Any]) -> str:
         return ""
     return (
         "The samples or their order differ from those of the checkpoint. An unfinished epoch may "
-        "repeat or skip samples, and held-out samples may already have been trained on. Restore "
-        "the data and the seed, or start a new run."
+        "repeat or skip samples. If your own code holds out samples, make sure that it still "
+        "holds out the same ones."
     )
 
 

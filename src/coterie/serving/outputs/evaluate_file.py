@@ -30,6 +30,7 @@ from coterie.data.samples.arrays import as_objects
 from coterie.data.samples.datasets import class_number
 from coterie.data.samples.image_folder import class_numbers, list_labelled
 from coterie.data.samples.sample_files import reading, warn
+from coterie.data.samples.split_record import SPLIT_FILE, SplitRecord, contains
 from coterie.data.series.samples import ANCHOR, FIRST_METHOD, LABEL
 from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
@@ -51,7 +52,7 @@ from coterie.serving.models.model import RERANKING, Arrays
 from coterie.serving.models.torch_model import TorchModel
 from coterie.serving.outputs.scores import Scores, classification_scores, regression_scores
 from coterie.serving.outputs.task_scores import TaskEvaluation
-from coterie.tasks.building.table_task import read_dataset, reading_history
+from coterie.tasks.building.table_task import read_evaluated, reading_history
 
 DEFAULT_LABEL = "label"
 DEFAULT_MAX_TOKENS = 1024  # for a model that states no limit
@@ -83,7 +84,8 @@ def evaluate_file(
     for file in files_of(path):
         with reading(file):
             file.path.stat()
-    if not trained.source.is_forecast:  # A forecast is scored only on dates after its training.
+    # A forecast is scored only on dates after its training.
+    if not (trained.source.is_forecast or _trained_rows(trained)):
         warn_if_trained_on(trained, path)
     if is_language_model(trained.module):
         if label or use.keys() - {"tokenizer", "template_options"}:
@@ -115,7 +117,7 @@ def evaluate_file(
         raise _not_comparable(model.name)
     if isinstance(spec := trained.source.spec, TableSpec):
         spec = spec.model_copy(update={"label": label or spec.label})
-        return _evaluate_table(model, spec, path, trained.source.root, predict)
+        return _evaluate_table(trained, model, spec, path, predict)
     loss = _loss_name(trained, head)
     classes = _classes_of(model, loss)
     if DataSource.of(path).is_image_folder():
@@ -203,15 +205,32 @@ def _evaluate_conversations(
     return Scores(metrics, {"samples": len(examples), "tokens": count_labels(examples)})
 
 
+def _trained_rows(trained: TrainedModel) -> SplitRecord | None:
+    """Return the record of a table's run, unless equal rows may be separate observations."""
+    spec = trained.source.spec
+    if not isinstance(spec, TableSpec) or spec.split == "random":
+        return None
+    return SplitRecord.read(trained.source.path / SPLIT_FILE)
+
+
 def _evaluate_table(
-    model: TorchModel, spec: TableSpec, path: Path | DataSource, root: str, predict: Predict
+    trained: TrainedModel,
+    model: TorchModel,
+    spec: TableSpec,
+    path: Path | DataSource,
+    predict: Predict,
 ) -> Scores:
     """Score the run of a table task, on rows that are read as its own test data is."""
     if spec.label in spec.column_names:
         raise JobError(f"{spec.label} is an input of the model. Name another column with --label.")
-    rows = read_dataset(
-        path, spec, is_training=False, remedy="Correct it, or remove its row.", root=root
-    )
+    remedy = "Correct it, or remove its row."
+    rows, hashes_S = read_evaluated(path, spec, trained.source.root, remedy)
+    if (record := _trained_rows(trained)) and (num := contains(record.trained, hashes_S).sum()):
+        text = (
+            f"The model {trained.source.name} was trained on this data, in {num:,} of its "
+            f"{len(hashes_S):,} rows, so it will score worse on new data."
+        )
+        warn(path, [text])
     inputs, labels_S = rows.tensors
     outputs_SK = predict(model, {ENCODED: inputs.numpy()}, _places(path, len(inputs)))
     classes = _classes_of(model, loss="") if spec.classes else ()

@@ -29,6 +29,7 @@ from coterie.data.features.text_tokens import pretrained_tokenizer
 from coterie.data.files.sources import Data, DataSource
 from coterie.data.samples.held_out import note_left_out
 from coterie.data.samples.sample_files import reading, warn
+from coterie.data.samples.split_record import Hashes
 from coterie.data.series.history import History
 from coterie.data.series.lags import num_lag_features
 from coterie.data.tables.csv_table import CsvTable
@@ -262,11 +263,15 @@ def _read_labelled(
     with reading(path):
         table = _read_table(path, spec, spec.split_column)
     rows = _encode(path, table, spec, root, is_training, is_new_data=not is_training)
+    return rows, _labelled(path, table, rows, spec)
+
+
+def _labelled(path: Data, table: CsvTable, rows: TensorDataset, spec: TableSpec) -> LabelledRows:
     with reading(path):
         targets_S = rows.tensors[1].numpy()
         rows_S = labelled_rows(table, spec)
         values, _ = read_values(table, spec.inputs)
-        return rows, LabelledRows(table, spec.column_names, rows_S, targets_S, values)
+        return LabelledRows(table, spec.column_names, rows_S, targets_S, values)
 
 
 def _split_of(spec: TableSpec, labelled: LabelledRows) -> Split:
@@ -299,6 +304,16 @@ def read_dataset(
         table = without_marks(read(), spec.missing_marks) if read else _read_table(path, spec)
     is_new_data = read is not None or not is_training  # The bins were chosen without it.
     return _encode(path, table, spec, root, is_training, is_new_data, remedy)
+
+
+def read_evaluated(
+    path: Data, spec: TableSpec, root: str, remedy: str
+) -> tuple[TensorDataset, Hashes]:
+    """Read a labelled file of new data, and return the hashes that identify its rows too."""
+    with reading(path):
+        table = _read_table(path, spec)
+    rows = _encode(path, table, spec, root, False, True, remedy)
+    return rows, _labelled(path, table, rows, spec).inputs_S
 
 
 def _encode(
