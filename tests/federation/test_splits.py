@@ -62,7 +62,7 @@ class Augmented(torch.utils.data.Dataset):
 @pytest.mark.parametrize("dirichlet", [None, 0.05])
 def test_each_sample_has_one_guest_and_each_guest_a_sample(dirichlet):
     parts = split_among(PAIRS, 20, dirichlet, seed=1)
-    assert sorted(pair for part in parts for pair in part) == PAIRS
+    assert sorted(PAIRS[n] for part in parts for n in part) == PAIRS
     assert min(map(len, parts)) == (1 if dirichlet else 10)
 
 
@@ -179,7 +179,7 @@ def test_a_new_run_keeps_duplicates_together_and_a_resumed_one_keeps_its_split(t
         return folder, load_job(folder / "job.yaml").federation.split
 
     folder, split = run(1)
-    assert (split, run(2, folder)[1]) == ("distinct", "distinct")
+    assert (split, run(2, folder)[1]) == ("content", "content")
     folder, split = run(1, split="random")
     assert (split, run(2, folder)[1]) == ("random", "random")
     with pytest.raises(JobError, match=r"began with `federation\.split: random`"):

@@ -124,7 +124,9 @@ def test_python_starts_a_federation():
 
 def test_simulated_guests_share_a_file_and_resume():
     job_of("--guests 2 --rounds 1")
+    # At the usual rate, the loss of the one held-out record jumps from round to round.
     line = "federate federated.yaml --simulate --set task.train=chats.jsonl"
+    line += " --set optimizer.with.lr=0.005"
     first = command(line)
     second = command(f"{line} --set until.rounds=3 --resume")
     assert second["folder"] == first["folder"]

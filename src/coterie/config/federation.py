@@ -103,9 +103,10 @@ class Federation(JobSection):
     scored_by: Literal["owner", "guests"] = "owner"
     """Whose held-out data gives the run's metrics and selects its best weights. If the task names
     no data, the default is `guests`."""
-    split: Literal["distinct", "random"] | None = None
-    """How guests hold out samples, and how an owner holds out chats. `distinct` keeps samples with
-    equal inputs on one side. A new run uses it by default, and a resumed run keeps its split."""
+    split: Literal["content", "distinct", "random"] | None = None
+    """How guests hold out samples, and how an owner holds out chats. `content`, the default,
+    chooses them by their inputs. The others choose by position, and `distinct` keeps equal inputs
+    on one side. A run keeps the split of the run that it resumes or starts from."""
     share_scores: Flag | None = None
     """Whether guests report their loss and metrics. By default they do, unless the job has
     `privacy`."""

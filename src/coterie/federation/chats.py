@@ -10,27 +10,37 @@ import json
 import math
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from itertools import compress
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
+from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.files.sources import DataSource, files_of
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import add_processor_template, stop_token_ids
+from coterie.data.samples.held_out import Mask
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.federation.frozen_weights import Fingerprint, fingerprint
+from coterie.federation.identities import Identities
+from coterie.federation.split_history import SplitHistory
+from coterie.federation.splits import choose_untrained, record_split, splits_by_content
 from coterie.llm.chat.template_options import check_options
 from coterie.llm.models.model import load_base_tokenizer
 from coterie.llm.training.packing import count_labels
 from coterie.llm.training.row_limiter import RowLimiter
 from coterie.llm.training_data.chat_examples import ChatReader, Example
-from coterie.llm.training_data.validation_split import held_out_records
+from coterie.llm.training_data.validation_split import (
+    MAX_VALIDATION_RECORDS,
+    VALIDATION_FRACTION,
+    held_out_records,
+)
 from coterie.machine.compute.less_memory import with_less_memory
 from coterie.runs.signature import Signature
-from coterie.tasks.datasets.sample_keys import sample_keys
 from coterie.tasks.datasets.samples import MapStyle
 from coterie.tasks.fine_tuning import TOKEN_INPUTS, LanguageModel, max_length
 from coterie.types import Batch
@@ -62,10 +72,11 @@ class FederatedChats(LanguageModel):
         self._summary = {"max_token": max((int(e["input_ids"].max()) for e in examples), default=0)}
 
     @classmethod
-    def of_owner(
-        cls, name: str, spec: LanguageModelSpec, root: str, keeps_duplicates: bool = False
-    ) -> FederatedChats:
+    def of_owner(cls, job: Job, history: SplitHistory) -> FederatedChats:
         """Choose the chat template for all guests, and read the owner's files if it has any."""
+        spec = job.task
+        root = job.root
+        assert isinstance(spec, LanguageModelSpec)
         held_out = spec.validation if isinstance(spec.validation, str | list) else ""
         reader = _reader(spec, root, spec.train or held_out)
         reader.choose_template()
@@ -80,12 +91,9 @@ class FederatedChats(LanguageModel):
         )
         if train and not test:
             assert not isinstance(spec.validation, str | list)
-            keys = sample_keys(train, has_labels=False) if keeps_duplicates else None
-            groups = keys if keys and len(set(keys)) > 1 else range(len(train))
-            chosen = held_out_records(groups, spec.validation)
-            test = [train[n] for n in sorted(chosen)]
-            train = [each for n, each in enumerate(train) if n not in chosen]
-        return cls(name, spec, root, signature, train, test)
+            is_held_S = _choose_for_owner(train, spec.validation, job, history)
+            train, test = [*compress(train, ~is_held_S)], [*compress(train, is_held_S)]
+        return cls(job.name, spec, root, signature, train, test)
 
     @property
     def args(self) -> Mapping[str, Any]:
@@ -133,6 +141,29 @@ class FederatedChats(LanguageModel):
         if self.spec.max_grad_norm is not None:
             nn.utils.clip_grad_norm_(model.parameters(), self.spec.max_grad_norm)
         return loss
+
+
+def _choose_for_owner(
+    records: MapStyle, fraction: float | None, job: Job, history: SplitHistory
+) -> Mask:
+    # Simulated guests split the owner's training records again, under other hashes.
+    known = Identities.of(records, job, party="/owner")
+    count = len(records)
+    if known and count > 1 and splits_by_content(job):
+        default = min(VALIDATION_FRACTION, MAX_VALIDATION_RECORDS / count)
+        is_held_S = choose_untrained(known, default if fraction is None else fraction, history)
+    else:
+        groups = known.first_S.tolist() if known else range(count)
+        is_held_S = np.isin(np.arange(count), [*held_out_records(groups, fraction)])
+        if known:
+            is_held_S &= ~known.samples.are_in(history.earlier.trained)
+    if not is_held_S.any():
+        raise JobError(
+            "The model has been trained on all of the owner's records that could be held out. Add "
+            "new records, or name another file in `task.validation`."
+        )
+    record_split(history, known, is_held_S, private_fraction=1.0)  # It sets no limit for guests.
+    return is_held_S
 
 
 def read_chat_records(

@@ -22,6 +22,7 @@ from coterie.federation.noise_forecast import record_noise_warning
 from coterie.federation.own_data import OwnData
 from coterie.federation.privacy_account import PrivacyAccount
 from coterie.federation.private_guest import PrivateGuest, forgetting_records, make_guest
+from coterie.federation.split_history import GuestHistory
 from coterie.federation.splits import public_sizes
 from coterie.federation.terms import sent_scores
 from coterie.machine.console.shell_commands import shell_words
@@ -73,7 +74,8 @@ class GuestRun:
                 "privacy. Ask its owner to set `privacy.unit: record`, or remove your limit."
             )
         check_calls(job, terms.code, allowed)
-        train, test = samples = data.load()
+        self._record = GuestHistory(folder, terms.lineage_id, name)
+        train, test = samples = data.load(self._record.history)
         self._has_test = test is not None
         self._sizes = public_sizes(train)
         self._task = data.task_on(train, test or train)
@@ -142,6 +144,7 @@ class GuestRun:
         file = self._data.file
         assert job.task is not None
         self._guest = self._make_guest()
+        self._record.write()
         if checkpoint.run_checkpoints(self._folder):
             saved, _ = checkpoint.load_resumable(self._folder)
             self._num_saves = saved.step

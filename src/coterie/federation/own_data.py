@@ -37,7 +37,8 @@ from coterie.data.tables.records import read_records
 from coterie.errors import JobError, quoted
 from coterie.federation.chats import FederatedChats, read_chat_records
 from coterie.federation.owner import on_data
-from coterie.federation.splits import GuestData, hold_out, splits_by_content
+from coterie.federation.split_history import SplitHistory
+from coterie.federation.splits import GuestData, hold_out, splits_by_record, with_own_test
 from coterie.federation.terms import Terms
 from coterie.llm.training_data.validation_split import MAX_VALIDATION_RECORDS
 from coterie.machine.dependencies.torch_modules import eval_mode
@@ -66,19 +67,20 @@ class OwnData:
     terms: Terms
     job: Job
 
-    def load(self) -> GuestData:
-        """Return the training data and the held-out data, or raise JobError."""
+    def load(self, history: SplitHistory | None = None) -> GuestData:
+        """Return the training data and the held-out data, which `history` has not trained on."""
+        history = history or SplitHistory()
         train = self._read(self.file.train)
         if self.file.test is not None:
-            return train, self._read(self.file.test)
+            return with_own_test(train, self._read(self.file.test), self.job, history)
         fraction = self.file.holdout
         # If the fraction depended on the number of records, a new record could move another.
-        is_fixed = "holdout" in self.file.model_fields_set or splits_by_content(self.job)
+        is_fixed = "holdout" in self.file.model_fields_set or splits_by_record(self.job)
         if not is_fixed and isinstance(self.job.task, LanguageModelSpec):
             fraction = min(fraction, MAX_VALIDATION_RECORDS / len(train))
         source = self.file.source(self.file.train)
         place = Path(source.call) if isinstance(source, CallableRef) else source
-        return hold_out(train, fraction, self.job, lambda text: warn(place, [text]))
+        return hold_out(train, fraction, self.job, lambda text: warn(place, [text]), history)
 
     def task_on(self, train: MapStyle, test: MapStyle) -> NamedTask:
         """Build the federation's task on the guest's samples."""

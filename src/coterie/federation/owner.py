@@ -27,7 +27,7 @@ from coterie.federation.frozen_weights import differing, fingerprints
 from coterie.federation.local_training import LocalTrainer, MakeOptimizer
 from coterie.federation.noise_forecast import guest_noise_warning
 from coterie.federation.schedule import MakeScheduler, Schedule
-from coterie.federation.splits import keeps_duplicates
+from coterie.federation.split_history import SplitHistory
 from coterie.federation.terms import Target, Terms, sent_scores
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.inputs.raw_tables import federated_task, transform_of, transformed
@@ -49,12 +49,12 @@ def on_data(task: NamedTask, train: MapStyle, test: MapStyle | None = None) -> N
     return other
 
 
-def owner_task(job: Job) -> NamedTask:
+def owner_task(job: Job, history: SplitHistory | None = None) -> NamedTask:
     """Build a job's task. If the owner has no data, one blank sample stands in for them."""
     spec = job.task
     assert spec is not None
     if isinstance(spec, LanguageModelSpec):
-        return FederatedChats.of_owner(job.name, spec, job.root, keeps_duplicates(job))
+        return FederatedChats.of_owner(job, history or SplitHistory())
     if _names_data(job):
         return federated_task(job)
     if isinstance(spec, TableSpec):

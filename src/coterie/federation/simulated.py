@@ -7,6 +7,7 @@ import itertools
 import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from statistics import median_high
 from typing import Any
@@ -15,9 +16,11 @@ import torch
 
 from coterie.config.federation import Attack
 from coterie.config.guest_data import DEFAULT_HOLDOUT
+from coterie.config.job import Job
 from coterie.errors import JobError, TrainingError
 from coterie.federation.compression import Compression
 from coterie.federation.guest import Guest
+from coterie.federation.identities import Identities
 from coterie.federation.messages import (
     MAX_SAMPLES,
     FederationMessage,
@@ -30,14 +33,15 @@ from coterie.federation.noise_forecast import record_noise_warning
 from coterie.federation.owner import OwnerAgent, on_data
 from coterie.federation.private_guest import PrivateGuest, make_guest
 from coterie.federation.roster import Roster, Wait
+from coterie.federation.split_history import OwnerHistory
 from coterie.federation.splits import (
     GuestData,
-    find_duplicates,
     hold_out,
-    keeps_duplicates,
     public_sizes,
     split_among,
     splits_by_content,
+    splits_by_record,
+    subset,
 )
 from coterie.serving.inputs.raw_tables import transform_of, transformed
 from coterie.sync.privacy.ledger import LEDGER_FILE, LedgerFile
@@ -49,13 +53,23 @@ STEPS_PER_S = 100  # of a guest of speed 1
 STRENGTH = 10  # multiple of the honest update that does harm but is not refused
 
 
-def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[str, GuestData]:
+def simulated_holdout(job: Job) -> float:
+    """Return the fraction of its samples that a simulated guest holds out."""
+    assert job.federation is not None
+    least = DEFAULT_HOLDOUT if job.federation.scored_by == "guests" else 0.0
+    return job.federation.simulation.holdout or least
+
+
+def simulated_data(
+    owner: OwnerAgent, given: Mapping[str, Any] | None, history: OwnerHistory | None = None
+) -> dict[str, GuestData]:
     """Return each guest's data from `given`, `simulation.data` or a split of `task.train`."""
     job = owner.job
     names = owner.settings.names
     simulation = owner.settings.simulation
-    least_holdout = DEFAULT_HOLDOUT if owner.settings.scored_by == "guests" else 0.0
-    fraction = simulation.holdout or least_holdout
+    fraction = simulated_holdout(job)
+    history = history or OwnerHistory()
+    shared: dict[str, Identities] = {}
     if given is None and simulation.data is not None:
         given = {name: instantiate(simulation.data, job.root, n) for n, name in enumerate(names)}
     if given is None:
@@ -65,11 +79,14 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
                 "Add `task.train` or `federation.simulation.data`."
             )
         train = resolve_dataset("train", owner.task.args["train"])
+        # Identified together, the samples are recognised when other data moves them among guests.
+        known = Identities.of(train, job) if fraction else None
         # Otherwise one guest would train on copies of what another holds out.
-        is_grouped = fraction and keeps_duplicates(job) and not splits_by_content(job)
-        first_S = find_duplicates(train, job) if is_grouped else None
+        first_S = known.first_S if known and not splits_by_record(job) else None
         parts = split_among(train, len(names), simulation.dirichlet, job.seed, first_S)
-        given = dict(zip(names, parts, strict=True))
+        indices = dict(zip(names, parts, strict=True))
+        given = {name: subset(train, part) for name, part in indices.items()}
+        shared = {name: known.part(part) for name, part in indices.items()} if known else {}
 
     transform = transform_of(job, owner.task)
 
@@ -80,7 +97,20 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
         role = f"guests[{name!r}]"
         if isinstance(data, tuple) and len(data) == 2:
             return prepared(role, data[0]), prepared(role, data[1])
-        return hold_out(prepared(role, data), fraction, job)
+        samples = prepared(role, data)
+        if not fraction:
+            return samples, None
+        if history.unsplit_run is not None:
+            raise JobError(
+                f"{history.unsplit_run} has held out none of the simulated guests' samples, so "
+                "trained ones could be scored. Remove `simulation.holdout` and `scored_by`, or "
+                "give each guest a pair of training and test data."
+            )
+        known = shared.get(name)
+        if known is None or not splits_by_content(job):
+            own = Identities.of(samples, job, name)  # A split by position groups each part alone.
+            known = replace(own, samples=known.samples) if own and known else own
+        return hold_out(samples, fraction, job, None, history, known)
 
     return {name: pair(name, data) for name, data in given.items()}
 

@@ -62,6 +62,7 @@ class Terms(WireMessage):
     num_values: Count = 0
     frozen: dict[str, tuple[float, float, float]] = Field(default_factory=dict)  # fingerprints
     budget_id: str = Field(default="", max_length=32)  # identifies a run across keys and names
+    lineage_id: str = Field(default="", max_length=32)  # shared with the runs that start from it
 
     @classmethod
     def of(cls, job: Job) -> Terms:
@@ -78,7 +79,9 @@ class Terms(WireMessage):
     @property
     def digest(self) -> str:
         """A hash of everything that needs new consent, which more guests or rounds do not."""
-        text = self.model_dump_json(exclude={"cohort_size", "num_rounds", "budget_id"})
+        text = self.model_dump_json(
+            exclude={"cohort_size", "num_rounds", "budget_id", "lineage_id"}
+        )
         # The order of keys has no meaning, and may differ in the terms that a guest has stored.
         return hashlib.sha256(json.dumps(json.loads(text), sort_keys=True).encode()).hexdigest()
 

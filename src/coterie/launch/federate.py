@@ -9,14 +9,16 @@ from pathlib import Path
 from typing import Any, Unpack
 
 from coterie.config.installed import installed_trackers
-from coterie.config.job import Job, parse_job
+from coterie.config.job import Job, load_run_job, parse_job
+from coterie.config.named_code import THIS_PROCESS
 from coterie.config.task_section import PretrainedSpec
 from coterie.data.samples.split_record import SplitRecord, current_record, following
 from coterie.errors import CoterieError, JobError
 from coterie.federation.networked import NetworkLink
 from coterie.federation.owner import OwnerAgent, owner_task
 from coterie.federation.server import FederatedRun, GuestLink
-from coterie.federation.simulated import SimulatedLink, simulated_data
+from coterie.federation.simulated import SimulatedLink, simulated_data, simulated_holdout
+from coterie.federation.split_history import OwnerHistory
 from coterie.launch.display.joining import python_screen
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import keep_base_files, pin_base_model, pin_versions
@@ -116,13 +118,15 @@ def federate(
         settings["trusted"], trusted = reference_to(trusted), resolve_dataset("trusted", trusted)
     data = describe_job([task], optimizer, batch, until, options)
     job = parse_job({**data, "federation": settings}, "coterie.federate")
-    job = _pin_split(job, _checkpoint_of(resumed_path(options)))
+    saved = _checkpoint_of(resumed_path(options))
+    origin = _origin(job, saved, Path(options.get("runs") or "runs"))
+    job = _pin_split(job, saved, origin)
+    history = _history_after(origin, job)
     task = with_transformed_tables(task, transform_of(job, task))
     owner = OwnerAgent(job, validate_task(task), optimizer, trusted, options.get("scheduler"))
-    link = SimulatedLink(
-        owner, simulated_data(owner, guests if isinstance(guests, Mapping) else None)
-    )
-    start = partial(run_federation, owner, link)
+    given = guests if isinstance(guests, Mapping) else None
+    link = SimulatedLink(owner, simulated_data(owner, given, history))
+    start = partial(run_federation, owner, link, history=history)
     screen = python_screen(options.get("show"))
     return start_with_options("coterie.federate", start, options, screen)
 
@@ -134,39 +138,67 @@ def launch_federation(
     saved = _checkpoint_of(resume)
     if isinstance(job.task, PretrainedSpec):  # The owner holds out a part of its table or folder.
         job = pin_versions(job, saved)
-    job = _pin_split(pin_base_model(job, saved), saved)
-    origin = saved.absolute().parents[1] if saved else None
-    if not saved and (start := find_starting_point(job, runs)):
-        origin = start.folder
+    origin = _origin(job, saved, runs)
+    job = _pin_split(pin_base_model(job, saved), saved, origin)
+    history = _history_after(origin, job)
     with following(earlier_split(job, origin, is_resumed=bool(saved))):
-        owner = OwnerAgent(job, owner_task(job))
+        owner = OwnerAgent(job, owner_task(job, history))
         split = current_record()
-    link: GuestLink = (
-        SimulatedLink(owner, simulated_data(owner, None))
-        if is_simulated
-        else NetworkLink(owner.terms(), owner.settings.names, job.listen, job.given_keys)
-    )
-    return run_federation(owner, link, runs, resume, show, split if len(split.trained) else None)
+    if is_simulated:
+        link: GuestLink = SimulatedLink(owner, simulated_data(owner, None, history))
+    else:
+        terms = owner.terms().model_copy(update={"lineage_id": history.lineage_id})
+        link = NetworkLink(terms, owner.settings.names, job.listen, job.given_keys)
+    own_split = split if len(split.trained) else None
+    return run_federation(owner, link, runs, resume, show, own_split, history)
+
+
+def _origin(job: Job, checkpoint_folder: Path | None, runs: Path) -> Path | None:
+    """Return the folder of the run that a job resumes or starts from."""
+    if checkpoint_folder is not None:
+        return checkpoint_folder.absolute().parents[1]
+    return start.folder if (start := find_starting_point(job, runs)) else None
+
+
+def _job_in(run: Path | None) -> Job | None:
+    return load_run_job(run) if run and (run / "job.yaml").is_file() else None
+
+
+def _history_after(origin: Path | None, job: Job) -> OwnerHistory:
+    if origin is None or (before := _job_in(origin)) is None:
+        return OwnerHistory()
+    history = OwnerHistory.after(origin)
+    if before.federation is not None:
+        is_unsplit = not simulated_holdout(before)
+    else:
+        train, earlier = (getattr(each.task, "train", "") for each in (job, before))
+        is_named = train and not getattr(train, "call", "").startswith(THIS_PROCESS)
+        assert job.federation is not None
+        is_unsplit = bool(is_named and train == earlier and not job.federation.simulation.data)
+    history.unsplit_run = origin if is_unsplit else None
+    return history
 
 
 def _checkpoint_of(resume: Path | None) -> Path | None:
     return checkpoint.load_resumable(resume, reads_files=False)[0].folder if resume else None
 
 
-def _pin_split(job: Job, checkpoint_folder: Path | None) -> Job:
-    """Give a job the split of its checkpoint, or else the default one."""
+def _pin_split(job: Job, checkpoint_folder: Path | None, origin: Path | None) -> Job:
+    """Give a job the split of its checkpoint or its parent, or else the default one."""
     assert job.federation is not None
     wanted = job.federation.split
-    split: str | None = wanted or "distinct"
+    split: str | None = wanted or "content"
     if checkpoint_folder is not None:
         meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1]
         stored = meta.get("job", {}).get("federation") or {}
         split = stored.get("split")  # Without this key, a run was split at random.
-        if wanted not in (None, split or "random"):
-            raise JobError(
-                f"The run began with `federation.split: {split or 'random'}`, so another split "
-                "would hold out samples that it has trained on. Remove the key, or start a new run."
-            )
+    elif (before := _job_in(origin)) and before.federation:
+        split = before.federation.split
+    if wanted not in (None, split or "random"):
+        raise JobError(
+            f"The run began with `federation.split: {split or 'random'}`, so another split "
+            "would hold out samples that it has trained on. Remove the key, or start a new run."
+        )
     return job.model_copy(update={"federation": job.federation.model_copy(update={"split": split})})
 
 
@@ -179,10 +211,11 @@ def run_federation(
     resume: Path | None,
     show: EventCallback,
     split: SplitRecord | None = None,
+    history: OwnerHistory | None = None,
 ) -> RunResult:
     """Run a federation in a new folder under `runs`, or resume one. Bad input raises an error.
 
-    `split` is the record of the owner's own samples.
+    `split` is the record of the owner's table or images, and `history` that of all other splits.
     """
     job = owner.job
     if start := None if resume else find_starting_point(job, runs):
@@ -207,6 +240,8 @@ def run_federation(
     ):
         keep_base_files(job, folder)
         try:
+            if history is not None:
+                history.write(folder)
             federation = FederatedRun(owner, link, run, saved)
         except CoterieError as error:
             raise RunRefused(str(error)) from None

@@ -84,7 +84,11 @@ def hold_out(samples: Samples, fraction: float, min_per_class: int = 0) -> Mask:
     >>> hold_out(Samples.of([b"a", b"b", b"a"]), 0.5).tolist()
     [False, True, False]
     """
-    record = current_record()
+    return remember(samples, choose(samples, fraction, current_record(), min_per_class), fraction)
+
+
+def choose(samples: Samples, fraction: float, record: SplitRecord, min_per_class: int = 0) -> Mask:
+    """Return the choice of `hold_out` under a record that the caller keeps."""
     _, group_S, sizes_G = np.unique(samples.groups_S, return_inverse=True, return_counts=True)
 
     def any_of_group(is_true_S: Mask) -> Mask:
@@ -111,7 +115,8 @@ def hold_out(samples: Samples, fraction: float, min_per_class: int = 0) -> Mask:
         is_held_G[free[ranks_G[free].argmin()]] = True
     if is_held_G.all() and len(sizes_G):  # All training samples have been removed from the data.
         is_held_G[free[places >= shares_K[classes_G[free]]]] = False
-    return remember(samples, is_held_G[group_S], fraction)
+    is_held_S: Mask = is_held_G[group_S]
+    return is_held_S
 
 
 def _shares(sizes_K: NDArray[Any], fraction: float, min_per_class: int) -> NDArray[Any]:

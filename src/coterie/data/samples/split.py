@@ -1,7 +1,7 @@
 """Groups duplicates, and chooses samples by position or time, in the same way on every machine.
 
-Federations, separate tasks and runs with `split_version` 1 split their data with these functions.
-Other runs use `held_out.py`.
+Separate tasks, runs with `split_version` 1, and federations with record-level privacy or a split by
+position use these functions. Other runs use `held_out.py`.
 
 Duplicates form a group, which stays on one side. `first_S` is the first sample of each sample's
 group. Stored runs resume with their split, so the order in which a function chooses never changes.

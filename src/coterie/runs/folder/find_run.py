@@ -24,6 +24,7 @@ OWN_FILES = re.compile(
     r"|final\.safetensors|tracker-\w+\.(json|partial|log(\.1)?)|events\.out\.tfevents\..+"
     r"|(terms|scoring|parent)\.json|invited|\.backup|\.queued|\.save|\.stop"
     r"|events\.index(\.[0-9a-f]{8})?|split\.hashes|\.undeliverable.*"
+    r"|start-\d+\.safetensors|(federation|split-[0-9a-f]{16})\.hashes|lineage\.txt"
     r"|opposite-best(-.+)?\.(safetensors|json)|\..+\.[0-9a-f]{8}\.partial"
 )
 
