@@ -69,6 +69,7 @@ USERS = {
     "objects": {
         "machine.files.open_files",
         "scripts.ranks.restore.loops",
+        "scripts.user_loop.first_weights",
         "scripts.user_loop.state.script_capture",
         "scripts.user_loop.steps.schedules",
     },

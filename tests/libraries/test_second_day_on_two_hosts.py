@@ -15,8 +15,6 @@ import json, sys, torch, coterie
 
 settings = json.load(open(sys.argv[1]))
 me, model = coterie.join(), torch.nn.Linear(4, 1)
-if sys.argv[2:]:
-    model.load_state_dict(torch.load(sys.argv[2]))
 loader = torch.utils.data.DataLoader(torch.arange(320.0).reshape(80, 4) / 320, batch_size=8)
 optimizer = torch.optim.SGD(model.parameters(), lr=settings["lr"])
 model, optimizer, loader = me.prepare(model, optimizer, loader)
@@ -25,7 +23,6 @@ for epoch in range(settings["epochs"]):
         optimizer.zero_grad()
         model(inputs).square().mean().backward()
         optimizer.step()
-torch.save(model.state_dict(), "model.pt")
 """
 ON_BOTH = "--invite --set agents.use_all=true"
 # The first command, the branch, and a run that is stopped.
@@ -47,7 +44,7 @@ COMMANDS = {
     ),
     "script": (
         f"run {ON_BOTH} --input short.json loop.py short.json",
-        f"run {ON_BOTH} --input short.json --input model.pt loop.py short.json model.pt",
+        f"run {ON_BOTH} --from loop --name branch --input short.json loop.py short.json",
         f"run {ON_BOTH} --name long --input long.json loop.py long.json",
     ),
 }

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from safetensors.torch import load
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
@@ -60,11 +59,6 @@ def load_start_weights(
             "the order of `classes`."
         )
     model.load_state_dict(loaded)
-
-
-def load_start_files(model: nn.Module, files: Sequence[bytes]) -> None:
-    """Load all weights from the contents of safetensors files."""
-    load_start_weights(model, {name: v for data in files for name, v in load(data).items()})
 
 
 def _by_class(

@@ -22,7 +22,7 @@ from coterie.runs.checkpoints.manifest import META_FILE, read_meta
 from coterie.runs.folder.backup_folder import CHECKPOINT, OUTGOING
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
-from coterie.runs.folder.parent import PARENT_FILE
+from coterie.runs.folder.parent import KEPT_START, PARENT_FILE
 from coterie.runs.folder.requests import send_request
 from coterie.runs.log import events
 from coterie.runs.log.event_text import format_duration
@@ -159,7 +159,8 @@ class BackupProvider:
                     files = {f"{CHECKPOINT}/{name}": folder / name for name in (*names, META_FILE)}
                     if self._offer.shares_samples and (self._folder / KEY_FILE).exists():
                         files[KEY_FILE] = self._folder / KEY_FILE
-                    for pattern in ("best*.safetensors", SPLIT_FILE, PARENT_FILE):
+                    weights = "best*.safetensors", KEPT_START.format("*")
+                    for pattern in (*weights, SPLIT_FILE, PARENT_FILE):
                         files |= {path.name: path for path in self._folder.glob(pattern)}
                     return files
         return {}

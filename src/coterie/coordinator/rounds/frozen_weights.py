@@ -55,13 +55,14 @@ def fetch_frozen_nearby(run: Run) -> None:
 
 
 def files_for_welcome(run: Run) -> dict[str, bytes]:
-    """Return the files of a checkpoint, or of a script's first weights, for a new agent.
+    """Return a script's first weights and the files of a checkpoint, for a new agent.
 
-    A checkpoint with frozen weights is withheld until the agent has built its model.
+    Every agent repeats the script's set-up, which may copy the first weights. A checkpoint with
+    frozen weights is withheld until the agent has built its model.
     """
-    if run.has_begun or _resumed_weights(run):
-        return {}
-    return dict(run.resume.files if run.resume else run.start_files)
+    if run.resume is None or run.has_begun or _resumed_weights(run):
+        return dict(run.start_files)
+    return {**run.start_files, **run.resume.files}
 
 
 def send_withheld_checkpoint(run: Run, name: str) -> None:

@@ -356,7 +356,7 @@ def _run_job(
 ) -> tuple[str, bool]:
     hello = joined.hello
     start_files = [data for name, data in joined.files.items() if name.startswith(START_FILES)]
-    files = {} if start_files else joined.files
+    files = {name: data for name, data in joined.files.items() if not name.startswith(START_FILES)}
     client = joined.client
     transports = joined.transports
     sender = transports.file_sender

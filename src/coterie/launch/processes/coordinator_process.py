@@ -183,7 +183,7 @@ class CoordinatorProcess:
         run.staging_folder = self._run_folder.absolute() / STAGING_FOLDER
         if run.job.script is not None:
             run.sample_key = SampleKey.of_run(self._run_folder)
-            if run.job.start_from is not None and resume is None:
+            if run.job.start_from is not None:
                 run.start_files = read_first_weights(run.job, self._run_folder)
         run.source_files, run.shipped_files = self._offer.code, self._offer.shipped_code
         run.connect_files(self._hub.exchange, self._hub.outdated_files)

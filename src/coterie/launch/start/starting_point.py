@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import shutil
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from coterie.config.job import Job, load_run_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.changed_settings import job_of
 from coterie.runs.checkpoints.manifest import read_meta
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
@@ -15,6 +18,7 @@ from coterie.runs.folder.find_run import find_run
 from coterie.runs.folder.newest_run import take_newest_run
 from coterie.runs.folder.parent import (
     COPY_PARENT_FILE,
+    KEPT_START,
     START_FILES,
     UNSUPPORTED_START,
     Parent,
@@ -106,15 +110,31 @@ def with_resumed_start(job: Job, checkpoint_folder: Path) -> Job:
 
 
 def read_first_weights(job: Job, run: Path) -> dict[str, bytes]:
-    """Return the files of the weights that a script's agents load, by the names they expect."""
+    """Return the files of the weights that a script's agents load, by the names they expect.
+
+    The run keeps a copy, because a resumed script repeats its set-up, and the parent may change.
+    """
+    if not (run / KEPT_START.format(0)).is_file():
+        # The first file is written last, so that it shows that the copy is complete.
+        for number, path in reversed([*enumerate(_first_weights_files(job, run))]):
+            with atomic_write(run / KEPT_START.format(number), is_durable=True) as partial:
+                shutil.copyfile(path, partial)
+    paths = sorted(run.glob(KEPT_START.format("*")))
+    return {f"{START_FILES}{number}": path.read_bytes() for number, path in enumerate(paths)}
+
+
+def _first_weights_files(job: Job, run: Path) -> Sequence[Path]:
     assert job.start_from is not None
+    parent = read_parent(run)
+    is_continued = parent is not None and parent.has_optimizer_state
+    if parent and is_continued and (kept := [*Path(parent.folder).glob(KEPT_START.format("*"))]):
+        return kept
     start = StartingPoint.find(job.start_from, run.parent)
-    if parent_of(job, start) != read_parent(run):
+    if parent_of(job, start) != parent:
         raise JobError(
             f"The weights of {start.folder} have changed since this run began. Start a new run."
         )
-    paths = start.weights().paths
-    return {f"{START_FILES}{number}": path.read_bytes() for number, path in enumerate(paths)}
+    return start.weights().paths
 
 
 def parent_of(job: Job, start: StartingPoint | None) -> Parent | None:

@@ -28,7 +28,7 @@ OUTGOING = ".backup-outgoing"
 CHECKPOINT = "checkpoint"
 RUN_FILES = re.compile(
     r"events\.jsonl|samples\.key|split\.hashes|parent\.json|best[^/\\]*\.safetensors"
-    rf"|{CHECKPOINT}/.+\.(json|safetensors)"
+    rf"|start-\d+\.safetensors|{CHECKPOINT}/.+\.(json|safetensors)"
 )
 CODE_FILES = re.compile(r".*\.(py[cwdoz]?|pth|so|dll|dylib|pkl|pickle|pt|ckpt|joblib)", re.I)
 

@@ -15,6 +15,7 @@ from coterie.runs.checkpoints.manifest import read_meta
 PARENT_FILE = "parent.json"
 COPY_PARENT_FILE = ".parent.json"  # in the copy of a language model from which a job starts
 START_FILES = "start/"  # begins the names under which a script's agents receive its first weights
+KEPT_START = "start-{}.safetensors"  # the copies of those weights in the run folder
 UNSUPPORTED_START = (
     "Separate tasks and scripts with real ranks do not support --from. Remove it, and load the "
     "weights where the model is built."

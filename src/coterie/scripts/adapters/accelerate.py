@@ -46,6 +46,7 @@ def patch(accelerate: ModuleType) -> None:
     """Patch the `accelerate` package."""
     replacements: dict[str, Original] = {
         "__init__": _init,
+        "prepare": _prepare_all,
         "prepare_model": partial(_prepare, "models"),
         "prepare_optimizer": partial(_prepare, "optimizers"),
         "prepare_data_loader": partial(_prepare, "loaders"),
@@ -107,6 +108,13 @@ def _prepare(
         use.accelerator = self if kind == "optimizers" else use.accelerator
     elif kind == "optimizers" and use.steps is not None:
         raise real_ranks_needed("shared/second-training")
+    return prepared
+
+
+def _prepare_all(script: AdaptedScript, prepare: Original, *args: Any, **options: Any) -> Any:
+    prepared = prepare(*args, **options)
+    if (model := script.state(AcceleratorUse).trained_model()) is not None:
+        script.me.first_weights.offer(model, "accelerator.prepare")
     return prepared
 
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.data import IterableDataset, SequentialSampler
 
 from coterie.errors import CoterieError
@@ -240,11 +240,8 @@ class AccelerateLoop(AcceleratedTraining):
         (optimizer,), first_step = self._use.optimizers, self._use.first_step
         batches = ScriptBatches(self.loader)
         batches.begin_epoch(first_step, num_skipped)
-        trained = {id(p) for group in optimizer.param_groups for p in group["params"]}
-        models = [m for m in self._use.models if any(id(p) in trained for p in m.parameters())]
-        if not models:
+        if (model := self._use.trained_model()) is None:
             raise RealRanksNeeded(NO_BATCH_ERROR)
-        model = models[0] if len(models) == 1 else nn.ModuleList(models)
         accumulate = self.accelerator.gradient_accumulation_steps
         self.join(model, optimizer, batches, accumulate, first_step)
         self.steps.stateful += find_schedulers([optimizer, unwrap_optimizer(optimizer)])

@@ -119,6 +119,17 @@ class AcceleratorUse:
         """The steps that the agents share, once training has begun."""
         return self.training.steps if self.training and self.training.has_begun else None
 
+    def trained_model(self) -> nn.Module | None:
+        """Return the prepared models that the optimizers train, or until then those that could."""
+        groups = [group for each in self.optimizers for group in each.param_groups]
+        trained = {id(p) for group in groups for p in group["params"]}
+        if not self.optimizers:
+            trained = {id(p) for m in self.models for p in m.parameters() if p.requires_grad}
+        models = [m for m in self.models if any(id(p) in trained for p in m.parameters())]
+        if not models:
+            return None
+        return models[0] if len(models) == 1 else nn.ModuleList(models)
+
     @property
     def is_main(self) -> bool:
         """Whether this process logs and saves. Before training, each one prepares for that."""

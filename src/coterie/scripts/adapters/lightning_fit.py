@@ -173,6 +173,11 @@ class LightningFit:
             for part in self._parts:
                 yield self._enter(part)
 
+    def end_training(self) -> None:
+        """Let a resumed script with more epochs begin the next one at its first batch."""
+        if self.trainer.is_last_batch and not self.me.has_run_ended:
+            self._progress.num_taken = 0
+
     def _enter(self, part: Part) -> Any:
         """Make a part the current one, and return its data or filler."""
         self.part = part

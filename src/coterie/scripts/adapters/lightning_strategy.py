@@ -68,6 +68,15 @@ class SharedStrategy(Strategy):  # type: ignore[misc]
     def is_global_zero(self) -> bool:
         return self.fit.is_first
 
+    def connect(self, model: Any) -> None:
+        super().connect(model)
+        self.fit.me.first_weights.offer(model, "Lightning's Trainer")
+
+    def setup(self, trainer: Any) -> None:
+        # The module may have built its layers in its own `setup`.
+        self.fit.me.first_weights.offer(self.lightning_module, "Lightning's Trainer")
+        super().setup(trainer)
+
     def process_dataloader(self, dataloader: Any) -> Any:
         if not self.lightning_module.trainer.training:
             return dataloader
@@ -195,6 +204,7 @@ class FitHooks:
     def on_train_end(self, trainer: Any, module: Any) -> None:
         if self.fit.has_begun:
             self.fit.steps.catch_up()  # in case the run had no step left for this agent
+            self.fit.end_training()
             self._find_first()
 
     def _find_first(self) -> None:

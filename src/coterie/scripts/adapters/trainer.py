@@ -65,6 +65,8 @@ def _init(script: AdaptedScript, init: Original, self: Any, *args: Any, **option
     if any(map(_needs_own_batches, type(self).__mro__)):
         raise real_ranks_needed("shared/trainer", type(self).__name__)
     init(self, *args, **options)
+    if self.model_init is None:  # Otherwise `train` builds another model.
+        script.me.first_weights.offer(self.model, "Trainer(...)")
 
 
 def _needs_own_batches(kind: type) -> bool:

@@ -40,6 +40,7 @@ from coterie.scripts.user_loop.batches.shared_loader import SharedLoader
 from coterie.scripts.user_loop.calls.divided_evaluation import divide_evaluations
 from coterie.scripts.user_loop.common_weights import CommonWeights
 from coterie.scripts.user_loop.dry_run import setup_from_script
+from coterie.scripts.user_loop.first_weights import FirstWeights
 from coterie.scripts.user_loop.loop import NO_STEP_ERROR, ScriptLoop
 from coterie.scripts.user_loop.losses.loss_check import TURNS, CheckSettings, LossCheck
 from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, Reduction, SummedLosses
@@ -84,7 +85,6 @@ from coterie.sync.parser import parse
 from coterie.tasks.datasets.passes import Streamed
 from coterie.training.optimizer_state import needs_closure
 from coterie.training.parameter_vector import named_parameters
-from coterie.training.start_weights import load_start_files
 from coterie.training.user_loop import CountRound
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import (
@@ -180,6 +180,7 @@ class GroupAgent(ScriptAgent):
         self.name = context.hello.name
         self.note_progress = context.note_progress
         self.interruption = Interruption(context.terminate)
+        self.first_weights = FirstWeights(context.start_files)
         self._loop: ScriptLoop | None = None
         self._worker: Worker | None = None
         self._num_threads = torch.get_num_threads()
@@ -292,7 +293,8 @@ class GroupAgent(ScriptAgent):
                 self.training_files = TrainingFiles(watcher, self._is_repeating)
                 self.training_files.begin_set_up()
             try:
-                yield
+                with self.first_weights.watching():
+                    yield
             finally:
                 self._final_status, self._has_ended_first = self.status, not self.has_run_ended
                 self.end_set_up()
@@ -493,6 +495,7 @@ class GroupAgent(ScriptAgent):
         self, model: nn.Module, optimizer: Optimizer, num: int, num_steps: int
     ) -> Iterator[tuple[int, int]]:
         super().rollouts(model, optimizer, num, num_steps)  # refuses what it refuses alone
+        self.first_weights.require(model, "me.rollouts")
         self.things = PreparedObjects(model, SteppedByScript(optimizer), step_loader(num_steps))
         self._loop = loop = ScriptLoop(model, self.things.optimizer, num_steps)
         self.restores_loop = False  # the script steps its own optimizer, so no step is discarded
@@ -578,6 +581,7 @@ class GroupAgent(ScriptAgent):
 
     def _wrap(self, prepared: PreparedObjects, accumulate: int) -> dict[int, Any]:
         prepared.validated()
+        self.first_weights.require(prepared.model, "me.prepare")
         if prepared.loader.num_workers and isinstance(prepared.loader.dataset, Streamed):
             self.print("num_workers is ignored, because each agent reads the stream itself.")
         order = self._batch_order(prepared, accumulate)
@@ -626,6 +630,7 @@ class GroupAgent(ScriptAgent):
         self, loop: ScriptLoop, prepared: PreparedObjects, count_round: CountRound
     ) -> None:
         """Train with an adapter's loop, which divides the batches and counts the steps itself."""
+        self.first_weights.require(prepared.model, "the first training step")
         self.things = prepared
         self._loop = loop
         self._count_round = count_round
@@ -740,8 +745,7 @@ class GroupAgent(ScriptAgent):
         assert loop is not None
         assert self.things is not None
         loop.interruption = self.interruption
-        if context.start_files:  # They replace whatever the script's set-up has loaded.
-            load_start_files(loop.model, context.start_files)
+        self.first_weights.begin_training(loop.model, self.is_resumed or self._is_returning)
         num_prepared = len(self.things.schedulers)
         if self.shares_schedulers:
             self.things = self.things.with_own_schedulers(self._optimizers.values())

@@ -21,7 +21,7 @@ import torch
 from coterie.errors import JobError, TrainingError
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.scripts.adapters.keras.cuts import wrapping
-from coterie.scripts.adapters.keras.state import as_plain
+from coterie.scripts.adapters.keras.state import FittedNet, as_plain, keeping_random
 from coterie.scripts.adapters.keras.steps import KerasSteps, overrides
 from coterie.scripts.adapters.script_batches import STREAM_EPOCH_STEPS
 from coterie.scripts.user_loop.group_agent import GroupAgent
@@ -39,6 +39,13 @@ OTHER_EPOCH_ERROR = (
     "The script begins epoch {epoch} at step {number:,}, unlike the run that it continues. Do not "
     "change `initial_epoch`, the batch size or the length of a finished `fit` during a run."
 )
+
+
+def offer_first_weights(me: GroupAgent, model: Any, place: str) -> None:
+    """Give a Keras model the weights of --from if they fit it."""
+    if me.first_weights.are_pending and model.built:
+        with keeping_random():
+            me.first_weights.offer(FittedNet(model), place, model)
 
 
 class KerasFit:
@@ -81,7 +88,12 @@ class KerasFit:
         self._callbacks = [c for c in callbacks if not isinstance(c, kinds.BackupAndRestore)]
         if len(self._callbacks) < len(callbacks):
             me.warn(BACKUP_WARNING)
-        self._first = kinds.LambdaCallback(self._begin_epoch, self._agree_on_logs)
+        me.first_weights.stop_watching()
+        self._first = kinds.LambdaCallback(
+            self._begin_epoch,
+            self._agree_on_logs,
+            on_train_begin=lambda logs: offer_first_weights(me, model, "model.fit"),  # now built
+        )
         last = kinds.LambdaCallback(None, self._end_epoch, on_train_batch_end=self._end_batch)
         model.jit_compile = False  # The compiler cannot trace an exchange between agents.
         model.steps_per_execution = 1  # A run may stop after any step.

@@ -14,7 +14,7 @@ from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.machine.files.atomic_file import replace_file
 from coterie.scripts.adapters.keras.failures import offer_plain_run
-from coterie.scripts.adapters.keras.fit import KerasFit
+from coterie.scripts.adapters.keras.fit import KerasFit, offer_first_weights
 from coterie.scripts.adapters.keras.loading import is_tf_data, loading_repeatably
 from coterie.scripts.adapters.keras.steps import overrides
 from coterie.scripts.adapters.launcher import has_imported_framework
@@ -34,6 +34,8 @@ ALONE_LINE = (
 def patch(keras: ModuleType) -> None:
     """Patch Keras. An unsupported version is reported only if the script trains with it."""
     LIBRARY.patch(keras, "Model.fit", _fit)
+    for path in ("Model.evaluate", "Model.predict"):
+        LIBRARY.patch(keras, path, _evaluate)
     LIBRARY.patch(keras, "optimizers.Optimizer.apply", _apply)
     for path in ("Model.save", "Model.save_weights", "saving.save_model", "models.save_model"):
         LIBRARY.patch(keras, path, _save)
@@ -90,6 +92,14 @@ def _fit(script: AdaptedScript, run: Original, model: Any, /, *args: Any, **opti
         )
         call.arguments["callbacks"] = [*callbacks, stop]
     return run(*call.args, **call.kwargs)
+
+
+def _evaluate(
+    script: AdaptedScript, run: Original, model: Any, /, *args: Any, **options: Any
+) -> Any:
+    if not _trains_otherwise(script) and sys.modules["keras"].backend.backend() == "torch":
+        offer_first_weights(script.me, model, f"model.{run.__name__}")
+    return run(model, *args, **options)
 
 
 def _apply(script: AdaptedScript, run: Original, optimizer: Any, *args: Any, **options: Any) -> Any:
