@@ -98,6 +98,8 @@ def install(folder, has_hooks=True, unit_s=0.0, fault_at=None, paces_evaluation=
     _probe = Probe(folder, unit_s, fault_at)
     _probe.paces_evaluation = paces_evaluation
     if has_hooks:
+        # This hook stands for the device. With one of the script's, no call would be divided.
+        Probe.after_forward.__module__ = "torch"
         nn.modules.module.register_module_forward_hook(_probe.after_forward)
         register_optimizer_step_post_hook(lambda *_: count("steps"))
 

@@ -1,7 +1,6 @@
 """Small models whose calls agents can or cannot divide, and their data."""
 
 import threading
-from collections import defaultdict
 
 import torch
 from torch import nn
@@ -10,12 +9,16 @@ from tests.support.plain_loops import seeded
 
 X = torch.randn(32, 3, generator=seeded(), dtype=torch.float64)
 Y = (X[:, 0] > 0).long() + (X[:, 1] > 1)
-SIZES = defaultdict(list)  # of the first layer's inputs, by thread
+
+
+def own(name):
+    """Return a list of this thread, in which Coterie does not look for what a model has stored."""
+    return vars(threading.current_thread()).setdefault(name, [])
 
 
 class CountingLinear(nn.Linear):
     def forward(self, x):
-        SIZES[threading.current_thread()].append(len(x))
+        own("sizes").append(len(x))
         return super().forward(x)
 
 

@@ -1,6 +1,7 @@
 """A loop sees whole batches and outputs, while each agent computes only its rows of the model."""
 
-import threading
+import sys
+from contextlib import ExitStack
 from functools import partial
 
 import pytest
@@ -17,7 +18,7 @@ from coterie.scripts.user_loop.calls import call_trial, divided_calls, outputs
 from coterie.scripts.user_loop.calls.rows import Arguments
 from coterie.scripts.user_loop.steps.step_collectives import TRAINING
 from coterie.transport.control import messages
-from tests.support.divided_models import SIZES, Centring, Keeping, Net, Sampling, Squeezing, X, Y
+from tests.support.divided_models import Centring, Keeping, Net, Sampling, Squeezing, X, Y, own
 from tests.support.plain_loops import initialised
 from tests.support.script_threads import STOP, ThreadAgent, group, offer, run_agents, steps
 
@@ -83,7 +84,7 @@ def with_hidden(model, x, y):
 
 def train(me, net=Net, compute=classify, accumulate=1, in_step=lambda me, model, x: None):
     model, optimizer = initialised(net())
-    sizes = SIZES[threading.current_thread()]
+    sizes = own("sizes")
     loader = DataLoader(TensorDataset(X, Y), 8 // accumulate)
     model, optimizer, loader = me.prepare(model, optimizer, loader, accumulate=accumulate)
     losses, norms, correct = [], [], 0
@@ -183,17 +184,60 @@ def test_a_forward_hook_sees_whole_batches():
     assert divided_calls.HOOKS in divisions(agents[0])[-1].advice
 
 
-def test_a_loss_on_values_from_inside_the_model_never_takes_a_divided_step():
-    hidden = {}
+@pytest.mark.parametrize("place", ["forward", "backward hook", "global hook"])
+def test_what_a_model_records_in_the_scripts_variables_covers_each_row_once(place):
+    def run(me):
+        rows = []
+        total = 0
 
+        def record(values):
+            nonlocal total
+            rows.append(len(values))
+            total += len(values)
+
+        class Recording(Net):
+            def forward(self, x):
+                if place == "forward":
+                    record(x)
+                return self.layers(x)
+
+        def on_any_call(module, inputs, output):
+            if isinstance(module, Recording):
+                record(output)
+
+        model, optimizer = initialised(Recording())
+        model, optimizer, loader = me.prepare(model, optimizer, DataLoader(TensorDataset(X, Y), 8))
+        with ExitStack() as hooks:
+            if place == "backward hook":
+                model.layers[-1].register_full_backward_hook(lambda *given: record(given[-1][0]))
+            if place == "global hook":
+                hooks.enter_context(nn.modules.module.register_module_forward_hook(on_any_call))
+            for x, y in loader:
+                classify(model, x, y)[0].backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        return {**model.state_dict(), "rows": rows, "total": total}, None
+
+    assert_as_alone(run, {"a": 5, "b": 3}, [None, None])
+
+
+def test_steps_that_an_agent_only_mirrors_do_not_count_as_steps_without_calls():
+    calls = divided_calls.DividedCalls(Net(), 0, lambda: None, sys.exit)
+    for number in range(2 * divided_calls.MAX_UNDIVIDED_STEPS):
+        calls.begin_step(number)
+        calls.end_step()
+    assert not calls.problem
+
+
+def test_a_loss_on_values_from_inside_the_model_never_takes_a_divided_step():
     class Leaking(Net):
         def forward(self, x):
-            hidden[self] = self.layers[0](x)
-            return self.layers[1:](hidden[self])
+            own("hidden").append(self.layers[0](x))
+            return self.layers[1:](own("hidden")[-1])
 
     def with_leaked(model, x, y):
         loss, logits = classify(model, x, y)
-        return loss + hidden[model].std(0).sum(), logits
+        return loss + own("hidden")[-1].std(0).sum(), logits
 
     with pytest.raises(JobError, match=divided_calls.INNER_VALUES):
         together(partial(train, net=Leaking, compute=with_leaked), {"a": 5, "b": 3})
@@ -269,6 +313,7 @@ def test_all_agents_skip_a_step_in_which_one_of_them_overflows():
         return (gradients[0] * torch.inf,) if overflows[0] and len(gradients[0]) > 3 else None
 
     overflows = [False]
+    overflow_of_large_parts.__module__ = "torch"  # It stands for the device.
     (a, _) = assert_as_alone(run, {"a": 5, "b": 3}, [None, None])
     assert a.result[0]["scales"] == [4.0, 2.0, 2.0, 2.0]
 

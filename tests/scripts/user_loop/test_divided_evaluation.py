@@ -2,7 +2,6 @@
 
 import copy
 import io
-import threading
 from functools import partial
 
 import pytest
@@ -14,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from coterie.agents.runtime import effects
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.calls import divided_evaluation
-from tests.support.divided_models import SIZES, Centring, Keeping, Net, Sampling, Squeezing, X, Y
+from tests.support.divided_models import Centring, Keeping, Net, Sampling, Squeezing, X, Y, own
 from tests.support.plain_loops import initialised
 from tests.support.script_threads import STOP, ThreadAgent, group, offer, run_agents, steps
 
@@ -47,7 +46,7 @@ def script(me, net=Net, evaluate=predict, mode=torch.no_grad, num_epochs=2):
             optimizer.zero_grad()
         with mode():
             results.append(evaluate(me, model))
-        sizes.append(SIZES[threading.current_thread()][-1])
+        sizes.append(own("sizes")[-1])
     return results, sizes
 
 
@@ -86,6 +85,20 @@ def test_values_that_the_model_keeps_cover_all_rows():
         return predict(me, model), model.hidden
 
     assert_as_alone(partial(script, net=Keeping, evaluate=read_hidden), WHOLE)
+
+
+def test_features_that_the_model_stores_in_a_dict_cover_all_rows():
+    def run(me):
+        cache = {}
+
+        class Caching(Net):
+            def forward(self, x):
+                cache["hidden"] = self.layers[0](x)
+                return self.layers[1:](cache["hidden"])
+
+        return script(me, Caching, lambda me, model: (predict(me, model), cache["hidden"]))
+
+    assert_as_alone(run, WHOLE)
 
 
 def test_features_from_a_hook_cover_each_row_once():
@@ -128,9 +141,9 @@ def test_agents_with_other_inputs_each_get_their_own_outputs():
 
 def test_an_evaluation_on_the_first_agent_alone_is_soon_no_longer_tried():
     def first_only(me, model):
-        before = len(SIZES[threading.current_thread()])
+        before = len(own("sizes"))
         outputs = predict(me, model) if me.is_first else None
-        return outputs, len(SIZES[threading.current_thread()]) - before
+        return outputs, len(own("sizes")) - before
 
     run = partial(script, evaluate=first_only, num_epochs=5)
     found = together(run, num_epochs=5)[0][0]

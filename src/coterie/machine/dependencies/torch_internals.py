@@ -30,6 +30,7 @@ FAKE_TENSORS = "torch._subclasses.fake_tensor"
 # Only in these tested releases do we avoid importing the compiler, by imitating what it would do.
 DEFERRABLE_RELEASES = ("2.13",)
 COMPILED_PREFIX = "_orig_mod."  # torch.compile puts it before the keys of a state dict
+_HOOK_TABLES = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 
 Method = Callable[..., Any]
 _disable_compiler: Callable[[Method], Method] = torch.compiler.disable  # It imports the compiler.
@@ -126,18 +127,33 @@ def has_gradient_hooks(parameter: Tensor) -> bool:
 
 def has_forward_hooks(module: nn.Module) -> bool:
     """Return whether a module may have hooks other than the observers that transformers leaves."""
-    return any(not each.startswith("transformers.") for each in _forward_hook_owners(module))
-
-
-def has_user_hooks(module: nn.Module) -> bool:
-    """Return whether a module may have forward hooks that no library has defined."""
-    return any(map(is_user_module, _forward_hook_owners(module)))
-
-
-def _forward_hook_owners(module: nn.Module) -> Iterator[str]:
     tables = (getattr(module, name, {0: 0}) for name in ("_forward_hooks", "_forward_pre_hooks"))
-    hooks = (getattr(hook, "func", hook) for each in tables for hook in each.values())
-    return (str(getattr(hook, "__module__", "")) for hook in hooks)
+    owners = (str(getattr(hook, "__module__", "")) for each in tables for hook in each.values())
+    return any(not each.startswith("transformers.") for each in owners)
+
+
+def user_hooks(module: nn.Module) -> list[Any]:
+    """Return the hooks of a module's forward and backward passes that no library has defined."""
+    tables = (require("torch", module, name) for name in _HOOK_TABLES)
+    return [hook for each in tables for hook in each.values() if _is_user_hook(hook)]
+
+
+def global_user_hooks() -> list[Any]:
+    """Return such hooks that apply to all modules."""
+    tables = (require("torch", nn.modules.module, f"_global{name}") for name in _HOOK_TABLES)
+    return [hook for each in tables for hook in each.values() if _is_user_hook(hook)]
+
+
+def remove_user_hooks(module: nn.Module) -> None:
+    """Remove those hooks from a copy of a module."""
+    for name in _HOOK_TABLES:
+        table = require("torch", module, name)
+        for key in [key for key, hook in table.items() if _is_user_hook(hook)]:
+            del table[key]
+
+
+def _is_user_hook(hook: Any) -> bool:
+    return is_user_module(getattr(getattr(hook, "func", hook), "__module__", None))
 
 
 def saved_by(node: Any, name: str, *default: Any) -> Any:

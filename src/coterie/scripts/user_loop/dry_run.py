@@ -17,9 +17,11 @@ from torch.optim import Optimizer
 
 from coterie.agents.profiling.tensors import tensors_in
 from coterie.debug_log import log_fallback
+from coterie.machine.dependencies.torch_internals import remove_user_hooks
 from coterie.scripts.user_loop.batches.drawn_batches import DrawnSamples
 from coterie.scripts.user_loop.batches.prefetch import fetch_batch
 from coterie.scripts.user_loop.loop import ScriptLoop
+from coterie.scripts.user_loop.losses.outer_values import OuterValues
 from coterie.scripts.user_loop.proxies import SteppedByScript
 from coterie.scripts.user_loop.steps.multi_optimizer import Several
 from coterie.scripts.user_loop.wrappers import PreparedObjects
@@ -46,7 +48,10 @@ class DryRunTask:
         return len(self.train)
 
     def build(self) -> nn.Module:
-        return copy_sharing_frozen(self._prepared.uncompiled_model)
+        model = copy_sharing_frozen(self._prepared.uncompiled_model)
+        for module in model.modules():  # They would record or print the calls of this copy.
+            remove_user_hooks(module)
+        return model
 
     def fetch(self, indices: Sequence[int]) -> Batch:
         if self._example:
@@ -62,6 +67,7 @@ class DryRunTask:
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """Return a finite dummy loss that takes about as long as the script's own."""
         parameters = [p for p in model.parameters() if p.requires_grad]
+        outer = OuterValues(model)
         try:
             outputs = tensors_in(outputs_of(model, to_device(batch.data, parameters[0].device)))
             means = [output.float().mean() for output in outputs if output.requires_grad]
@@ -70,6 +76,7 @@ class DryRunTask:
             log_fallback("The model's speed is estimated without calling it.")
             squares = [p.square().sum() for p in parameters for _ in range(batch.size)]
             total = torch.stack(squares).sum()
+        outer.restore()
         # A mean of outputs has no minimum, so the copy would diverge. Masked logits are infinite.
         return total.nan_to_num().tanh()
 

@@ -21,6 +21,7 @@ from coterie.scripts.user_loop.calls.outputs import Role, loss_weight
 from coterie.scripts.user_loop.calls.rows import PLAIN, Arguments
 from coterie.scripts.user_loop.losses.autograd_graph import StandardLoss, rounding_tolerance
 from coterie.scripts.user_loop.losses.model_calls import leaving_no_trace, limits_embeddings
+from coterie.scripts.user_loop.losses.outer_values import OuterValues
 from coterie.training.random_state import seed_torch
 
 MAX_ROWS = 5  # Few rows are cheap, and differ more from their parts than many do.
@@ -28,7 +29,7 @@ FAILS_ON_PART = "the model does not work on a part of a batch"
 MIXES_ROWS = "the model relates the samples of a batch to each other"
 UNKNOWN_OUTPUT = "the model returns something other than a row for each sample or a standard loss"
 CHANGES_WEIGHTS = "the forward pass changes parameters of the model"
-KEEPS_VALUES = "the model keeps values of a batch in its attributes or buffers"
+KEEPS_VALUES = "the model keeps values of a batch in attributes, buffers or the script's variables"
 
 
 class Indivisible(Exception):
@@ -198,12 +199,13 @@ def _checking_traces(module: nn.Module) -> Iterator[None]:
 
     before = traces()
     buffers = [buffer.clone() for buffer in module.buffers()]
+    outer = OuterValues(module)
     yield
     for key, (value, length) in traces().items():
         old, old_length = before.get(key, (None, 0))
         if length != old_length or not _is_same(old, value):
             raise Indivisible(KEEPS_VALUES)
-    if not all(map(_is_same, buffers, module.buffers())):
+    if outer.have_changed or not all(map(_is_same, buffers, module.buffers())):
         raise Indivisible(KEEPS_VALUES)
 
 

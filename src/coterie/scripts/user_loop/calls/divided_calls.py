@@ -25,10 +25,11 @@ from torch import Tensor, nn
 
 from coterie.machine.compute.torch_device import fork_random_state
 from coterie.machine.dependencies.torch_internals import (
-    has_user_hooks,
+    global_user_hooks,
     tree_flatten,
     tree_unflatten,
     uncompiled,
+    user_hooks,
 )
 from coterie.scripts.user_loop.calls.call_parts import CallPart, in_order_of_rows
 from coterie.scripts.user_loop.calls.call_trial import (
@@ -53,7 +54,7 @@ LARGE_OUTPUTS = "the model's outputs are too large to exchange"
 USED_OUTPUT = "the script uses an output of the model that is too large to exchange"
 DIFFERING_CALLS = "the agents' batches or model calls differ, as with a generator without a seed"
 INNER_VALUES = "the loss uses values from inside the model, besides its outputs"
-HOOKS = "a forward hook of the script would see only a part of each batch"
+HOOKS = "a hook of the script would see only a part of each batch"
 OTHER_GRADIENTS = "the script computes several gradients on one batch"
 RECOMPUTED_NORM = "the backward pass repeats BatchNorm"
 
@@ -112,7 +113,7 @@ class DividedCalls:
         self.num_exchanges = 0  # that the step needs if its calls are divided
         self.num_bytes = 0
         self._refusal = ""
-        self._has_differed = False
+        self._has_differed = self._is_watched = False
 
     @property
     def has_cut(self) -> bool:
@@ -125,7 +126,7 @@ class DividedCalls:
         self._num_differing = self._num_differing + 1 if self._has_differed else 0
         if self._num_differing >= MAX_UNDIVIDED_STEPS:
             self.refuse(DIFFERING_CALLS)
-        self._num_steps += 1
+        self._num_steps += self._is_watched  # An agent may only mirror the first steps.
         if self._num_steps >= MAX_UNDIVIDED_STEPS and not self._has_had_call:
             self.refuse(NO_CALL)
         if self._refusal and not self.num_exchanges:
@@ -145,7 +146,7 @@ class DividedCalls:
         self._share = share or Share()
         if self._share.total >= self.usual_share.total:
             self.usual_share = self._share
-        self._is_open = self._expects_backward = True
+        self._is_open = self._expects_backward = self._is_watched = True
         if self.problem:
             return
         for module in self._modules:
@@ -225,7 +226,7 @@ class DividedCalls:
         if arguments.num_rows < 2 or has_gradient or not arguments.are_plain:
             return None
         self._has_had_call = True
-        if any(map(has_user_hooks, module.modules())):
+        if global_user_hooks() or any(map(user_hooks, module.modules())):
             self._refusal = HOOKS
             return None
         key = id(module), module.training, arguments.kind

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from coterie.debug_log import log_fallback
 from coterie.machine.dependencies.torch_internals import (
     BatchNorm,
+    global_user_hooks,
     has_forward_hooks,
     tree_flatten,
     tree_unflatten,
@@ -137,7 +138,7 @@ class DividedEvaluation:
             return None
         layers = [*module.modules()]
         uses_batch = any(isinstance(each, BatchNorm) and each.training for each in layers)
-        if uses_batch or any(map(has_forward_hooks, layers)):
+        if uses_batch or global_user_hooks() or any(map(has_forward_hooks, layers)):
             return None
         key = id(module), tuple(each.training for each in layers), arguments.kind
         if key not in self._plans:

@@ -24,6 +24,7 @@ from coterie.machine.dependencies.torch_internals import (
     write_count,
 )
 from coterie.scripts.user_loop.losses.autograd_graph import Node
+from coterie.scripts.user_loop.losses.outer_values import OuterValues
 from coterie.scripts.user_loop.steps.gradient_edits import checksum
 from coterie.scripts.user_loop.weight_watch import ignoring_reads
 
@@ -190,7 +191,8 @@ class SavedWeights:
 
 @contextmanager
 def leaving_no_trace(model: nn.Module) -> Iterator[SavedWeights]:
-    """Undo what forward passes do to weights, attributes of modules and torch's generators."""
+    """Undo what forward passes do to weights, attributes, the script's values and generators."""
+    outer = OuterValues(model)
     attributes = [(module, dict(vars(module))) for module in model.modules()]
     buffers = [(m, *named) for m in model.modules() for named in m.named_buffers(recurse=False)]
     for module, name, buffer in buffers:
@@ -205,4 +207,5 @@ def leaving_no_trace(model: nn.Module) -> Iterator[SavedWeights]:
                 setattr(module, name, buffer)
             for module, saved in attributes:
                 vars(module).update(saved)
+            outer.restore()
             weights.restore()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import operator
 from argparse import Namespace
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
@@ -59,6 +60,17 @@ class RecentValues:
         """Return whether `rewound` undoes the changes of an object's own items or attributes."""
         return id(value) in self._copies
 
+    @property
+    def have_changed(self) -> bool:
+        """Whether an object has other contents than the remembered ones."""
+        return any(not _is_same(_content(each), old) for each, old in self._copies.values())
+
+    def restore(self) -> None:
+        """Give the objects that have changed their remembered contents."""
+        for each, content in self._copies.values():
+            if not _is_same(_content(each), content):
+                _refill(each, content)
+
     @contextmanager
     def rewound(self) -> Iterator[None]:
         """Give the objects their remembered contents within this block."""
@@ -107,6 +119,19 @@ def _content(value: Any, is_whole: bool = False) -> Any:
         if type(attributes) is dict:
             return dict(attributes)
     return None
+
+
+def _is_same(content: Any, other: Any) -> bool:
+    """Compare two results of `_content`, and the items in them by identity."""
+    if type(content) is not type(other):
+        return False
+    if type(content) is Tensor:
+        return bool(content.shape == other.shape and content.isclose(other, 0, 0, True).all())
+    if type(content) is dict:
+        return content.keys() == other.keys() and all(v is other[k] for k, v in content.items())
+    if type(content) is list:
+        return len(content) == len(other) and all(map(operator.is_, content, other))
+    return bool(content == other)
 
 
 def _refill(value: Any, content: Any) -> None:
