@@ -100,6 +100,13 @@ def forward_hooks(module, _):
     assert all(map(module.has_forward_hooks, layers))
 
 
+def module_hooks(module, _):
+    layer = nn.ReLU()
+    layer.register_full_backward_pre_hook(module_hooks)
+    assert module.user_hooks(layer) == [module_hooks]
+    assert module_hooks not in module.global_user_hooks()
+
+
 def script_hooks(module, _):
     assert all(map(module.has_tensor_hooks, hooked_weights()))
 

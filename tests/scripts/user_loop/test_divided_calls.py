@@ -182,6 +182,7 @@ def test_a_forward_hook_sees_whole_batches():
 
     agents = assert_as_alone(partial(train, compute=with_hook), {"a": 5, "b": 3}, [8, 8])
     assert divided_calls.HOOKS in divisions(agents[0])[-1].advice
+    assert divisions(agents[0])[-1].needs_main
 
 
 @pytest.mark.parametrize("place", ["forward", "backward hook", "global hook"])

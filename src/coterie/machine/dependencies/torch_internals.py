@@ -31,6 +31,12 @@ FAKE_TENSORS = "torch._subclasses.fake_tensor"
 DEFERRABLE_RELEASES = ("2.13",)
 COMPILED_PREFIX = "_orig_mod."  # torch.compile puts it before the keys of a state dict
 _HOOK_TABLES = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+_GLOBAL_HOOK_TABLES = (
+    "_global_forward_pre_hooks",
+    "_global_forward_hooks",
+    "_global_backward_pre_hooks",
+    "_global_backward_hooks",
+)
 
 Method = Callable[..., Any]
 _disable_compiler: Callable[[Method], Method] = torch.compiler.disable  # It imports the compiler.
@@ -140,7 +146,7 @@ def user_hooks(module: nn.Module) -> list[Any]:
 
 def global_user_hooks() -> list[Any]:
     """Return such hooks that apply to all modules."""
-    tables = (require("torch", nn.modules.module, f"_global{name}") for name in _HOOK_TABLES)
+    tables = (require("torch", nn.modules.module, name) for name in _GLOBAL_HOOK_TABLES)
     return [hook for each in tables for hook in each.values() if _is_user_hook(hook)]
 
 

@@ -25,7 +25,7 @@ from coterie.machine.dependencies.torch_internals import (
     uncompiled,
 )
 from coterie.machine.dependencies.torch_modules import base_model
-from coterie.scripts.user_loop.calls.divided_calls import DividedCalls
+from coterie.scripts.user_loop.calls.divided_calls import HOOKS, DividedCalls
 from coterie.scripts.user_loop.losses import autograd_graph as graph
 from coterie.scripts.user_loop.losses.autograd_graph import Node, StandardLoss
 from coterie.scripts.user_loop.losses.cut_trial import (
@@ -57,6 +57,11 @@ _DECLARE = "declare a mean or a sum over independent samples with `--set loss_re
 READ = "the script reads its gradients or their norm before the optimizer step"
 BUFFERS = "the forward pass changes buffers or parameters of the model"
 TURNS = "several optimizers step in turns"
+_NEED_MAIN = (
+    EDITED,
+    READ,
+    HOOKS,
+)  # The script observes its backward pass, which mirrors leave out.
 _DECLARE_SHARES = (
     "give the loop only each agent's samples with `--set loss_reduction=mean|sum` if its loss is a "
     "mean or a sum over independent samples and it prints no totals of training batches"
@@ -166,7 +171,7 @@ class LossCheck:
             return division(cuts="never")
         if self.problem and self.settings.is_exact:
             advice = self._advice(num_parts)
-            return division(cuts="never", advice=advice, needs_main=self.problem in (EDITED, READ))
+            return division(cuts="never", advice=advice, needs_main=self.problem in _NEED_MAIN)
         if self.problem:
             return division(cuts="inexact")
         if self.settings.is_exact and not self._is_confirmed:
@@ -299,7 +304,7 @@ class LossCheck:
         self._has_read = False
         if self._num_steps >= NUM_TRIAL_STEPS:
             self._confirm()
-        division = self._division(1 if self.problem in (EDITED, READ, BUFFERS) else num_parts)
+        division = self._division(1 if self.problem in (*_NEED_MAIN, BUFFERS) else num_parts)
         self.settings.tell(division)
         is_wrong = bool(self.problem) and has_cut and self.settings.is_exact
         if is_wrong and not can_repeat:
@@ -314,7 +319,7 @@ class LossCheck:
             return EDITED_ADVICE
         if self.problem == READ:
             return READ_ADVICE
-        can_accumulate = self.problem not in (LINKED, TURNS, BUFFERS)
+        can_accumulate = self.problem not in (LINKED, TURNS, BUFFERS, HOOKS)
         remedies = ["accumulate more micro-batches in each step"] if can_accumulate else []
         if self.calls is not None:
             remedies.append(_DECLARE_SHARES)
