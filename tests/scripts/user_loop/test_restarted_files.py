@@ -4,6 +4,7 @@ import atexit
 import glob
 import os
 import shutil
+import tempfile
 from contextlib import chdir, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -211,3 +212,26 @@ def test_a_table_is_set_back_although_it_has_gained_a_column(has_checkpoint):
         pass
     assert table.read_text() == "a,b\n1,\n" * has_checkpoint
     assert kept() == {"table.csv": "a,b\n1,\n2,3\n"}
+
+
+def test_a_temporary_file_does_not_make_training_search_its_folder(tmp_path, monkeypatch):
+    searched = []
+    with attempt():
+        monkeypatch.setattr(os, "walk", lambda top: searched.append(top) or ())
+        (tmp_path / "scratch").mkdir()
+        tempfile.TemporaryFile(dir=tmp_path / "scratch").close()
+    assert not searched
+
+
+def test_a_set_up_does_not_see_what_the_main_process_saves_meanwhile():
+    def set_up():
+        with unwatched():
+            main = TrainingFiles(WriteWatcher(WrittenFiles(Path.cwd(), Path(".coterie/run"))))
+            main._before_write(Path("later.pt").resolve())
+            write(**{"later.pt": "trained"})
+        return glob.glob("*.pt")
+
+    with attempt():
+        pass
+    with attempt(set_up=set_up) as files:
+        assert files.seen == []

@@ -258,7 +258,7 @@ class WrittenFiles:
                 _mkdir(Path(folder, WRITER_FILE))
 
     def count_change(self) -> None:
-        """Tell the ranks of this machine that the next barrier has something to exchange."""
+        """Tell the run's other processes on this machine that a file or a record has changed."""
         with io.FileIO(self.folder / CHANGES_FILE, "a") as file:
             file.write(b".")
 
@@ -300,6 +300,7 @@ class WrittenFiles:
                 self.results.drop(each)
             elif each == name or not stamp_of(self.project / each):
                 self.results.put(Record(each, "finished"))
+                self.count_change()
 
     def other_runs(self) -> list[RecordStore]:
         """Return the records that other runs keep beside this one's, or as a joined machine."""

@@ -148,6 +148,12 @@ def settle_kept_files(root: Path, project: Path, running: str = "") -> list[str]
     return warnings
 
 
+def release_from_set_ups(root: Path, project: Path, deleted: Path) -> None:
+    """Keep the agents that are setting up from putting back what training deletes meanwhile."""
+    for marker in root.glob(f"*/*/{STARTING}"):
+        KeptFiles(marker.parent, project).drop(lambda path: path.is_relative_to(deleted))
+
+
 def _size(path: Path) -> int:
     with suppress(OSError):
         return path.stat().st_size

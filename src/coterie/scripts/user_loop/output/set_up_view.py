@@ -17,7 +17,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from coterie.runs.folder.written_files import timestamp_ns
+from coterie.runs.folder.written_files import FIRST_STATE_FILE, WrittenFiles, timestamp_ns
 from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
 from coterie.scripts.ranks.kept_files import KeptFiles
 from coterie.scripts.ranks.restore.earlier_files import DirectoryEntries
@@ -30,11 +30,15 @@ HIDDEN_ADVICE = (
 
 
 class SetUpView:
-    """Hides the `results` of training, and shows the `inputs` that it has replaced or deleted."""
+    """Hides the results of training, and shows the `inputs` that it has replaced or deleted."""
 
-    def __init__(self, results: set[Path], inputs: KeptFiles) -> None:
-        self._results = results
-        self._kept = dict(inputs.kept_paths())
+    def __init__(self, files: WrittenFiles, inputs: KeptFiles) -> None:
+        self._files = files
+        self._inputs = inputs
+        self._results: set[Path] = set()
+        self._revealed: set[Path] = set()  # because the set-up has written them itself
+        self._kept: dict[Path, Path] = {}
+        self._num_changes = -1
         self._script = os.getpid(), threading.get_ident()
         self._is_passing_on = False
         self._began_ns = timestamp_ns()
@@ -44,7 +48,10 @@ class SetUpView:
 
     def install(self) -> ExitStack:
         """Change what this thread sees, until the result is closed."""
-        if not (self._results or self._kept):
+        self._refresh()
+        with unwatched():
+            has_begun = (self._files.folder / FIRST_STATE_FILE).exists()
+        if not (has_begun or self._results or self._kept):
             return ExitStack()
         handlers: dict[Calls | str, Handler] = {
             Calls.STAT: self._stat,
@@ -63,6 +70,16 @@ class SetUpView:
         stack.enter_context(intercept(Policy.RECORD, {"open": self._on_open}))
         return stack
 
+    def _refresh(self) -> None:
+        """Follow the main process, which may go on saving and deleting during this set-up."""
+        files = self._files
+        with unwatched():
+            if (num_changes := files.num_changes()) != self._num_changes:
+                self._num_changes = num_changes
+                results = {files.project / name for name in files.results.all()}
+                self._results |= results - self._revealed
+                self._kept = dict(self._inputs.kept_paths())
+
     def _path(self, file: object) -> Path | None:
         """Return a path without links in its folders, or None if the script has not passed it."""
         is_script = self._script == (os.getpid(), threading.get_ident())
@@ -73,8 +90,10 @@ class SetUpView:
             return Path(self._real_folder(folder), name) if name else None
 
     def _is_hidden(self, file: object) -> bool:
-        path = self._path(file)
-        if path is None or path in self._kept or self._results.isdisjoint((path, *path.parents)):
+        if (path := self._path(file)) is None:
+            return False
+        self._refresh()
+        if path in self._kept or self._results.isdisjoint((path, *path.parents)):
             return False
         self.last_hidden = str(path)
         return True
@@ -154,6 +173,7 @@ class SetUpView:
 
     def _reveal(self, file: object) -> None:
         if (path := self._path(file)) is not None:
+            self._revealed.update((path, *path.parents))
             self._results.difference_update((path, *path.parents))
 
     def _on_open(self, file: object, _: str | None, flags: int) -> None:

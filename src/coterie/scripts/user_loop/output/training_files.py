@@ -20,7 +20,7 @@ from coterie.runs.folder.written_files import (
     with_folders,
 )
 from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
-from coterie.scripts.ranks.kept_files import KeptFiles
+from coterie.scripts.ranks.kept_files import KEPT_FOLDER, KeptFiles, release_from_set_ups
 from coterie.scripts.ranks.restore.earlier_files import CACHE_FOLDERS, CODE_SUFFIXES, SYSTEM_FOLDERS
 from coterie.scripts.user_loop.output.rotated_files import RotatedFiles
 from coterie.scripts.user_loop.output.set_up_view import SetUpView
@@ -39,9 +39,7 @@ class TrainingFiles:
         self._replayed: set[str] = set()  # the files and folders that it has created meanwhile
         self.files = files = watcher.files
         self._inputs = KeptFiles(files.folder / INPUTS_FOLDER, files.project)
-        with unwatched():
-            results = {files.project / name for name in files.results.all()}
-            self.view = SetUpView(results, self._inputs)
+        self.view = SetUpView(files, self._inputs)
         self.rotated = RotatedFiles(files)
         self._pid = os.getpid()
         self._reads: dict[str, None] = {}  # the latest ones of the set-up
@@ -126,7 +124,8 @@ class TrainingFiles:
         return save(file)
 
     def _on_open(self, file: object, _: str | None, flags: int) -> None:
-        if flags & (os.O_WRONLY | os.O_RDWR) and (given := absolute_path(file)):
+        given = absolute_path(file) if flags & (os.O_WRONLY | os.O_RDWR) else ""
+        if given and not os.path.isdir(given):  # `TemporaryFile` opens its whole folder.
             self._before_write(Path(os.path.realpath(given)), is_in_place=True)
 
     def _on_mkdir(self, folder: object, mode: int, dir_fd: int) -> None:
@@ -150,6 +149,7 @@ class TrainingFiles:
         if dir_fd in (None, -1) and (name := self._name_of(path := _entry(file))):
             self._keep_input(path)
             self.files.results.drop(name)
+            release_from_set_ups(self.files.folder.with_name(KEPT_FOLDER), self.files.project, path)
 
     def _before_write(self, path: Path, is_in_place: bool = False) -> None:
         if not (name := self._name_of(path)):
@@ -162,6 +162,7 @@ class TrainingFiles:
         if self._num_results[path.parent] < MAX_FILES and not self.files.is_result(name):
             self._num_results[path.parent] += not name.endswith(".partial")
             self.files.results.put(Record(name, "finished"))
+            self.files.count_change()  # for the view of an agent that is setting up
 
     def _keep_input(self, top: Path, is_in_place: bool = False) -> None:
         """Keep a file that the set-up has read, or a whole folder with such a file."""
@@ -169,6 +170,7 @@ class TrainingFiles:
         if any(path in self._stamps and self._stamps[path] == stamp_of(path) for path in paths):
             for path in paths:
                 self._inputs.keep(path, will_change=is_in_place)
+            self.files.count_change()
 
     def _name_of(self, path: Path) -> str:
         """Return the name of a file in the project, the path of another, or "" if it is ignored."""
