@@ -150,6 +150,7 @@ class GroupMember:
     script_state: CarriedState | None = None
     get_file_state: Callable[[], dict[str, Any]] = dict  # of a script, for a checkpoint
     resumed_file_state: dict[str, Any] = field(default_factory=dict)
+    has_run_on: bool = False  # whether the script went on after that checkpoint, at a limit
     is_computing: bool = False  # whether a round's update is being computed
     waited_s: float = 0.0  # for other agents, within the current computation
     rollout_order: RolloutOrder | None = None  # set while the group shares its rollouts
@@ -534,8 +535,8 @@ class GroupMember:
         if not snapshot.private.get("script", {}).get("is_main", True):
             snapshot.private.update(main_script_state(files))
         script = snapshot.private.get("script", {})
-        # What a script has written as it ran on to its end is not written again.
-        self.resumed_file_state = {} if script.get("runs_on") else script.get("written", {})
+        self.resumed_file_state = script.get("written", {})
+        self.has_run_on = bool(script.get("runs_on"))
         weights = with_own_frozen(self.learner, snapshot.weights, files[MODEL_FILE])
         with self.learner.resuming(snapshot.private) as changed_keys:
             if state_file(self.name) in files:

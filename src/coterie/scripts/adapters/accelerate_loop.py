@@ -194,9 +194,14 @@ class AccelerateLoop(AcceleratedTraining):
             self._model_loss.is_usable &= not self.steps.loop.edits.has_edits
         self._drop_placeholders()
         self.steps.can_repeat = self._model_loss.is_usable
+        had_arrived = self.me.state.has_arrived
         while not (is_taken := self.submit()) and self._model_loss.is_usable:
             self._compute_again(groups)
-        if not is_taken:
+        if is_taken:
+            self.steps.catch_up_with_end()
+            self.steps.remember_step()
+            self.me.state.end_step(had_arrived)
+        else:
             self.me.state.num_step_batches = sum(map(len, groups))
             self.me.state.prepare_repetition()
             self._repeated = groups + self._repeated

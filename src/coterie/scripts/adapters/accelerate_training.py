@@ -59,6 +59,7 @@ class AcceleratedTraining(ABC):
             raise JobError("The training DataLoader has no batches. Add data, or unset drop_last.")
         settings = self.me.check_settings(has_loop=self.has_loop)
         self.steps = SharedSteps(self.me, model, inner, batches, accumulate, step, settings)
+        self.steps.awaits_variables = True
         self.has_begun = True
         self.me.barriers = ScriptBarriers(
             epoch_steps=count_steps(self.steps.loop.num_positions, self.steps.loop.batch_size),

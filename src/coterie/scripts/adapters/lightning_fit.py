@@ -174,9 +174,10 @@ class LightningFit:
                 yield self._enter(part)
 
     def end_training(self) -> None:
-        """Let a resumed script with more epochs begin the next one at its first batch."""
+        """Let a resumed script with more epochs begin the next one with the present values."""
         if self.trainer.is_last_batch and not self.me.has_run_ended:
-            self._progress.num_taken = 0
+            self._progress.begin_step(num_taken=0)
+        self.me.state.remember()
 
     def _enter(self, part: Part) -> Any:
         """Make a part the current one, and return its data or filler."""
@@ -234,6 +235,7 @@ class LightningFit:
             self.me.local_obstacle = "the script validates within an epoch"
         settings = self.me.check_settings(has_loop=True)
         self.steps = SharedSteps(self.me, model, optimizer, batches, accumulate, step, settings)
+        self.steps.awaits_variables = True
         self._progress = FitProgress(trainer)
         self.has_begun = True
         self.steps.stateful.append(self._progress)

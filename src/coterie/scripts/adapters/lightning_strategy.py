@@ -167,6 +167,11 @@ class FitHooks:
         methods = [m for own in owners for kind in type(own).__mro__ for m in vars(kind).values()]
         self.fit.may_stop_alone = any(_mentions(method, "should_stop") for method in methods)
 
+    def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
+        if self.fit.has_begun:
+            self.fit.steps.catch_up_with_end()
+            self.fit.update_rank()
+
     def on_train_batch_end(self, trainer: Any, *_: object) -> None:
         fit = self.fit
         fit.follow_holders()

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.errors import JobError, TrainingError
 from coterie.leases import merge_spans, split_at_grid
@@ -92,6 +93,8 @@ class SharedSteps:
         self._epoch_size = batches.epoch_size
         self._order: EpochOrder | None = None  # as it was when the step began
         self._arrived: dict[str, Any] | None = None  # a peer's state that is not yet adopted
+        self._last_step: dict[str, Any] | None = None  # see `remember_step`
+        self.awaits_variables = False  # whether the script's code between two epochs needs them
         self._is_order_checked = self._is_in_backward = self._is_writing = False
         self._num_agreed = Counter[str]()  # since the last step
         self._first = ""  # as the coordinator has named it since then
@@ -102,7 +105,7 @@ class SharedSteps:
         self.has_batch_norm = any(isinstance(part, BatchNorm) for part in model.modules())
         step_size = prepared.loader.batch_size or 1
         self.loop = CountedLoop(
-            model, optimizer, step_size, num_train, first_step, lambda: self.is_behind, me.warn
+            model, optimizer, step_size, num_train, first_step, self._is_repeating, me.warn
         )
         self.loop.accumulate = accumulate
         self.loop.timed_step = self._timed_step
@@ -554,6 +557,13 @@ class SharedSteps:
         state = self._arrived
         return state is not None and self.number < state["number"] + state["is_open"]
 
+    def _is_repeating(self) -> bool:
+        """Return whether the script runs code that the run has already passed through."""
+        state = self._me.state
+        # A timed round may have ended before the code between two epochs.
+        is_later = state.has_final_values or (state.has_arrived and not self._me.is_timed)
+        return self.is_behind or (self.awaits_variables and self.is_catching_up and is_later)
+
     def rates(self) -> list[dict[str, Any]]:
         """Return a copy of the optimizer's settings, which schedulers change."""
         groups = self.loop.optimizer.param_groups
@@ -566,7 +576,9 @@ class SharedSteps:
 
     def state_dict(self) -> dict[str, Any]:
         """Return what another script needs to continue from this step."""
-        return self._arrived or {
+        if self._arrived is not None:
+            return self._arrived
+        state: dict[str, Any] = {
             "number": self.number,
             "is_open": self.is_open,
             "round": astuple(self.loop.round_steps),
@@ -575,12 +587,32 @@ class SharedSteps:
             "gradient_norm": self.loop.gradient_norm,
             "stateful": [each.state_dict() for each in self.stateful],
         }
+        if (last := self._last_step) is None or not self._me.state.has_ended:
+            return state
+        stateful = [last["schedules"].get(at, each) for at, each in enumerate(state["stateful"])]
+        return state | {
+            "is_open": False,
+            "order": None,
+            "rates": last["rates"],
+            "stateful": stateful,
+        }
+
+    def remember_step(self) -> None:
+        """Keep the schedules as they are after a step, because a loop may end after any step."""
+        found = (pair for pair in enumerate(self.stateful) if isinstance(pair[1], LRScheduler))
+        schedules = {at: each.state_dict() for at, each in found}
+        self._last_step = {"rates": self.rates(), "schedules": schedules}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Keep a peer's state until the script has reached the peer's step."""
         self._arrived, self.loop.round_steps = state, RoundSteps(*state["round"])
         is_waiting = bool(self._me.barriers and self._me.barriers.is_waiting)
         self._report_position((state["number"], state["is_open"]), is_waiting)
+
+    def catch_up_with_end(self) -> None:
+        """Adopt the state of an ended script. Call this where that script has remembered it."""
+        if self._me.state.has_final_values and not self.is_behind:
+            self.catch_up()
 
     def catch_up(self) -> None:
         """Adopt the peer's state if the script has reached its step."""

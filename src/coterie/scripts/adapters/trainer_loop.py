@@ -272,6 +272,8 @@ class TrainerLoop(AcceleratedTraining):
         state = self.trainer.state
         # The next main process repeats the Trainer's own writes.
         self.me.has_main_code = has_user_callback(self.trainer.callback_handler.callbacks)
+        if event == "on_epoch_begin":
+            steps.catch_up_with_end()
         is_first = steps.is_first and not steps.is_catching_up
         state.is_world_process_zero = state.is_local_process_zero = is_first
         if event == "on_evaluate" and self.trainer.is_in_train and not steps.is_catching_up:
@@ -304,6 +306,7 @@ class TrainerLoop(AcceleratedTraining):
         """Log the figures of all agents in place of this agent's own."""
         if self.has_begun and "train_runtime" in logs:
             self.steps.catch_up()  # in case the run had no step left for this agent
+            self.me.state.remember()
             logs["train_loss"] = self._logs.finish()
             logs["total_flos"] = self.trainer.state.total_flos
         elif self.has_begun and {"loss", "learning_rate"} <= logs.keys():

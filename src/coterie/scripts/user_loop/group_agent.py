@@ -111,8 +111,8 @@ from coterie.transport.control.step_losses import StepPart, Totals
 
 MAX_MESSAGE_PARTS = 100
 ENDED_BEHIND_ERROR = (
-    "The script ended while it passed over epochs that the run has already finished. Iterate over "
-    "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
+    "The script ended while it passed over epochs that the run has already finished. {remedy}, and "
+    "do not lower the number of epochs when you resume."
 )
 MAX_EPOCH_BATCHES = 10**8  # No script finishes such an epoch.
 CLOSURE_ERROR = (
@@ -544,10 +544,13 @@ class GroupAgent(ScriptAgent):
 
     def _end_training(self, loop: ScriptLoop) -> None:
         """Check and complete the training of a script that has ended by itself."""
+        remedy = "Iterate over me.epochs(n), which skips them"
+        if self._count_round is not None:  # A framework's loop must pass through every step.
+            remedy = "Run again with --resume, let the loop begin where it first did"
         if isinstance(loop.request, StepRequest) and loop.is_behind:
-            raise TrainingError(ENDED_BEHIND_ERROR)
+            raise TrainingError(ENDED_BEHIND_ERROR.format(remedy=remedy))
         if self.is_resumed and loop.is_behind:
-            self.warn(ENDED_BEHIND_ERROR)
+            self.warn(ENDED_BEHIND_ERROR.format(remedy=remedy))
         if loop.num_step_calls == loop.num_ignored_steps:
             loop.raise_if_step_was_missed()
             if self._has_left_model_untrained():
@@ -805,9 +808,11 @@ class GroupAgent(ScriptAgent):
                 self._context.send(RunFailed(reason=str(error)))
                 raise
         elif self.is_resumed and not self._state.has_missed_steps:
-            files.rewind(worker.resumed_file_state, is_restart)
-            names = worker.resumed_file_state.get("names", ())
-            training.rotated.put_back(worker.committed_round, names)
+            # A script's own loop repeats silently what followed a limit. A framework's logs again.
+            is_silent = worker.has_run_on and (self.restores_loop or self.follows_limit)
+            saved = {} if is_silent else worker.resumed_file_state
+            files.rewind(saved, is_restart)
+            training.rotated.put_back(worker.committed_round, saved.get("names", ()))
         worker.on_checkpoint = lambda number, oldest: training.rotated.note_checkpoint(
             number, oldest, own_names(training.files)
         )

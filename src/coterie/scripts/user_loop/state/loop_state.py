@@ -18,7 +18,6 @@ from coterie.migrations.checkpoints import migrate_script_loop
 from coterie.scripts.ranks.restore.loops import holds_results
 from coterie.scripts.user_loop.loop import ScriptLoop
 from coterie.scripts.user_loop.state.index_shift import IndexShift
-from coterie.scripts.user_loop.state.muted_code import LoopWatch
 from coterie.scripts.user_loop.state.recent_values import RecentValues
 from coterie.scripts.user_loop.state.registered_state import RegisteredState, restore
 from coterie.scripts.user_loop.state.script_state import MISSING_ERROR, ScriptState, State
@@ -79,8 +78,6 @@ class LoopState(ScriptState):
         self._has_reached_step = False  # of the pending state
         self._loaded_epoch = -1  # of a loaded state's latest step, until the script takes its own
         self._epoch_values: dict[str, tuple[int, str]] = {}  # agreed after this many epochs
-        self._ended: State | None = None  # a loaded state whose script has run on from there
-        self._closing: LoopWatch | None = None  # while the script repeats what that script has run
         self._had_ended = False  # whether that state was read after this code
         self._refusal: CoterieError | None = None  # for the script's thread to raise
         self.num_step_batches = loop.accumulate
@@ -125,8 +122,10 @@ class LoopState(ScriptState):
             self._saved_statistics = [buffer.clone() for buffer in self._shared_norms.buffers()]
         if self._refusal is not None:
             raise self._refusal
-        if self._ended is not None:
-            self._begin_closing(self._ended)
+        if (state := self._ended) is not None:
+            self._ended = None
+            self._had_ended = state["position"] == ENDED
+            self._begin_closing(state.get("variables", {}), self._had_ended)
 
     def _arrive(self, response: object) -> None:
         if response is True or isinstance(response, StepSkipped):
@@ -223,47 +222,6 @@ class LoopState(ScriptState):
         num_epochs, text = self._epoch_values.get(key, (self._loop.num_epochs, text))
         self._epoch_values[key] = num_epochs, share(text)
         return self._epoch_values[key][1]
-
-    # -- the code that followed the last step of a run that had ended -----------------------------
-
-    def _begin_closing(self, state: State) -> None:
-        """Let the script's variables pass through that code again, but hide its other effects."""
-        assert self.replayed is not None
-        self._ended = None
-        self._had_ended = state["position"] == ENDED
-        script = self.variables()
-        # Only what the last step has remembered is from that step. Larger tensors are from the end.
-        recent = self._recent(script, script.is_live)
-        final = self.replayed.tensors_beyond(recent, state.get("variables", {}))
-        copies = [each.detach().clone() for each in final if state["position"] == ENDED]
-
-        def note_progress(depth: int) -> None:
-            for tensor, values in zip(final, copies, strict=False):
-                tensor.data.copy_(values)
-            if depth == 0:
-                self._end_closing()
-
-        if (watch := LoopWatch(script, note_progress, note_progress)).depth:
-            self._closing = watch
-            self.mute.begin()
-
-    def _end_closing(self) -> None:
-        if self._closing is not None:
-            self._closing.close()
-            self._closing = None
-            self.mute.end()
-
-    def follow_limit(self) -> None:
-        if self._closing is None:  # Otherwise, the next epoch shows which loops to follow.
-            super().follow_limit()
-
-    def begin_late_epoch(self) -> None:
-        self._end_closing()
-        super().begin_late_epoch()
-
-    def close(self) -> None:
-        self._end_closing()
-        super().close()
 
     # -- called by the worker, while the script waits ---------------------------------------------
 

@@ -20,7 +20,7 @@ from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.restarted_files import set_aside_replayed
 from coterie.scripts.user_loop.output.training_files import TrainingFiles
 from coterie.scripts.user_loop.state.index_shift import IndexShift
-from coterie.scripts.user_loop.state.muted_code import LateTurns, Mute
+from coterie.scripts.user_loop.state.muted_code import LateTurns, LoopWatch, Mute
 from coterie.scripts.user_loop.state.recent_values import RecentValues
 from coterie.scripts.user_loop.state.registered_state import RegisteredState
 from coterie.scripts.user_loop.state.replayed_variables import Outcome, ReplayedVariables
@@ -81,6 +81,10 @@ class ScriptState:
         self._before_attempt: tuple[RecentValues, ScriptCapture] | None = None
         self._first_indices: dict[Key, int] = {}  # in the first attempt at a repeated step
         self._is_repeating = False  # whether the next step has had an attempt before
+        self._latest: RecentValues | None = None  # see `remember`
+        self._has_returned = False  # whether this script has ended
+        self._ended: State | None = None  # a loaded state whose script has run on from there
+        self._closing: LoopWatch | None = None  # while the script repeats what that script has run
         self._num_steps = self._num_epochs = self._reported_step = 0
         self._changed: set[str] = set()
         self.late_turns = LateTurns(self.variables, self._keep_values, self.mute)
@@ -134,6 +138,9 @@ class ScriptState:
         state = self._values(self.variables()) | {"agreed": dict(self.num_agreed)}
         if self._arrived is not None:
             state["variables"] = self._arrived
+            state["has_ended"] = self.has_final_values
+        elif self.has_ended and self._latest:  # Its functions have returned.
+            state |= self._values_at(self._latest) | {"has_ended": True}
         return state | ({"files": self.files.state_dict()} if self.files else {})
 
     def _values(self, script: ScriptVariables) -> State:
@@ -152,6 +159,8 @@ class ScriptState:
         self._registered.load_state_dict(state["registered"])
         self.num_agreed = Counter(state["agreed"])
         self._arrived = state.get("variables") or None
+        self._ended = state if state.get("has_ended") or state.get("runs_on") else None
+        self._latest = None
 
     def _note_arrival(self, state: State) -> None:
         self.has_missed_steps = True
@@ -168,9 +177,14 @@ class ScriptState:
         """Whether a peer's variables wait for `end_replay`."""
         return self._arrived is not None
 
+    @property
+    def has_final_values(self) -> bool:
+        """Whether those variables are the last ones that an ended script has remembered."""
+        return self.has_arrived and bool(self._ended and self._ended.get("has_ended"))
+
     def drop_arrived(self) -> None:
         """Forget a peer's variables, because they belong to an earlier step."""
-        self._arrived = None
+        self._arrived = self._ended = None
 
     def end_replay(self) -> None:
         """Note that the script has reached the position of the state that it has received."""
@@ -215,6 +229,7 @@ class ScriptState:
 
     def begin_step(self, is_new_epoch: bool = False) -> None:
         """Note that the script requests a step's first batch, which it may have had before."""
+        self._end_closing()
         if not (self.has_peers and self.replayed) or self._arrived is not None:
             return
         is_repeated = self._is_repeating
@@ -325,16 +340,65 @@ class ScriptState:
 
     # -- the end of the run -----------------------------------------------------------------------
 
+    def remember(self) -> None:
+        """Keep the present values for the checkpoint that is saved after the script has ended."""
+        if self.replayed and self._arrived is None:
+            script = self.variables()
+            self._latest = self._recent(script, script.is_live)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the script has ended, so that its state has the remembered values."""
+        return self._has_returned and self._latest is not None
+
+    def end_step(self, had_arrived: bool) -> None:
+        """Note a step of the script's own loop, before which variables may have been waiting."""
+        self.remember()
+        if self._arrived is not None:
+            return
+        state, self._ended = self._ended, None
+        if state is not None and had_arrived:
+            self._begin_closing(state.get("variables", {}), bool(state.get("has_ended")))
+
+    def _begin_closing(self, saved: State, had_ended: bool) -> None:
+        """Repeat the code that followed a run's last step for the variables, but hide it."""
+        assert self.replayed is not None
+        script = self.variables()
+        # Only what the last step has remembered is from that step. Larger tensors are from the end.
+        recent = self._recent(script, script.is_live)
+        final = self.replayed.tensors_beyond(recent, saved)
+        copies = [each.detach().clone() for each in final if had_ended]
+
+        def note_progress(depth: int) -> None:
+            for tensor, values in zip(final, copies, strict=False):
+                tensor.data.copy_(values)
+            if depth == 0:
+                self._end_closing()
+
+        if (watch := LoopWatch(script, note_progress, note_progress)).depth:
+            self._closing = watch
+            self.mute.begin()
+
+    def _end_closing(self) -> None:
+        if self._closing is not None:
+            self._closing.close()
+            self._closing = None
+            self.mute.end()
+
     def follow_limit(self) -> None:
         """Note that the run has reached a limit. Call this in the script's thread."""
-        self.late_turns.follow()
+        if self._closing is None:  # Otherwise, the next epoch shows which loops to follow.
+            self.late_turns.follow()
 
     def begin_late_epoch(self) -> None:
         """Note that the script iterates over its loader after that."""
+        self._end_closing()
         self.late_turns.note_epoch()
 
     def close(self) -> None:
         """Note that the script has ended."""
+        self._has_returned = True
+        self._end_closing()
         self.late_turns.close()
         self.mute.end()
         self.release_files()
