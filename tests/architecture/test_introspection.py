@@ -37,6 +37,7 @@ USERS = {
     "bytecode": {
         "scripts.adapters.lightning_strategy",
         "scripts.ranks.restore.loops",
+        "scripts.user_loop.losses.outer_values",
         "scripts.user_loop.state.carried_variables",
         "scripts.user_loop.state.index_shift",
         "scripts.user_loop.state.muted_code",

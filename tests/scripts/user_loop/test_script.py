@@ -713,4 +713,4 @@ def test_a_missing_module_has_a_remedy_without_a_guessed_package(tmp_path, is_sh
     assert "No module named 'my_project'" in reason
     assert "PYTHONPATH" in reason
     assert "pip install" not in reason
-    assert ("--root" in reason) == is_shipped
+    assert ("--input PATH" in reason) == is_shipped

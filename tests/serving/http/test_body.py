@@ -66,10 +66,18 @@ def test_a_client_that_leaves_midway_leaves_nothing_behind():
 
 def test_a_body_without_length_takes_no_memory_until_it_is_known_to_fit():
     reader, chunk = BodyReader(16 << 20, 1 << 30), bytes(range(256)) * 256
+    snapshots = []
+
+    async def receive():
+        if reader.held_bytes == 240 * len(chunk):
+            snapshots.append(tracemalloc.take_snapshot())
+        return {"type": "http.request", "body": chunk, "more_body": True}
+
     tracemalloc.start()
     with pytest.raises(EarlyRefusal):
-        read(reader, [chunk] * 300)
-    _, peak_bytes = tracemalloc.get_traced_memory()
+        asyncio.run(reader.read({}, receive))
     tracemalloc.stop()
-    assert peak_bytes < 4 << 20
+    # The peak of the process would include the threads that other tests have left.
+    own = [tracemalloc.Filter(True, name) for name in ("*body.py", "*tempfile.py")]
+    assert sum(each.size for each in snapshots[0].filter_traces(own).traces) < 4 << 20
     assert read(reader, [chunk] * 40) == chunk * 40
