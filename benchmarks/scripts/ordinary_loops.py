@@ -10,8 +10,8 @@ cores can serve four hosts, --shrink divides both by 32. Transfers then take as 
 the optimizer, copying and encoding cost less. Real computation adds to the sleep, so use an idle
 machine, and distrust a row whose `cores` come close to the machine's.
 
-Every host runs a script's evaluations whole, which limits four hosts to 3.4 times the speed of
-one. With --free-evaluation, only training is paced.
+Four hosts on two cores wait for the CPU in every step. With `--batch-s 0.6 --mbit 500`, that weighs
+half as much. With --free-evaluation, only training is paced.
 
 `per_s` covers the time from the first batch to the last one, with the evaluations and saves in
 between. `later_ratio` leaves out the first epoch. Plain Python has a constant speed, so its epochs

@@ -86,14 +86,20 @@ class DryRunTask:
 
 
 def outputs_of(model: nn.Module, data: Any) -> Any:
-    """Call a model on the first element of a batch, or on a mapping as keyword arguments.
+    """Call a model on the first elements of a batch, or on a mapping as keyword arguments.
 
     >>> outputs_of(nn.Identity(), [torch.ones(1), torch.zeros(1)])
     tensor([1.])
+    >>> outputs_of(nn.L1Loss(), [torch.ones(1), torch.zeros(1), "a label"])
+    tensor(1.)
     """
     if isinstance(data, Mapping):
         return model(**data)
-    return model(data[0] if isinstance(data, tuple | list) else data)
+    if not isinstance(data, tuple | list):
+        return model(data)
+    parameters = inspect.signature(model.forward).parameters.values()
+    required = [p for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD and p.default is p.empty]
+    return model(*data[: max(1, len(required))])
 
 
 def similar_optimizer(
