@@ -16,6 +16,7 @@ from coterie.federation.owner import OwnerAgent, owner_task
 from coterie.launch.start.choose_trainer import pin_base_model
 from tests.support.delivered import Chats, Refused, best_metrics, check_row, command
 from tests.support.federations import real_federation
+from tests.support.image_jobs import run as run_command
 from tests.support.llm.chats import byte_tokenizer, chat, transformers, write
 
 PRIVATE = "--set privacy.epsilon=8 --set privacy.unit=record"
@@ -131,6 +132,14 @@ def test_simulated_guests_share_a_file_and_resume():
     second = command(f"{line} --set until.rounds=3 --resume")
     assert second["folder"] == first["folder"]
     assert second["metrics"]["test_loss"] < first["metrics"]["test_loss"]
+
+
+def test_a_run_from_a_federation_scores_none_of_its_file():
+    job_of("--guests 2 --rounds 1")
+    parent = command("federate federated.yaml --simulate --set task.train=chats.jsonl")["folder"]
+    words = ["finetune", "base", "chats.jsonl", "--from", parent, "--steps", "1"]
+    assert "--validation" in run_command(*words, exit_code=2).stderr
+    run_command(*words, "--validation", "held.jsonl")
 
 
 @pytest.mark.parametrize(

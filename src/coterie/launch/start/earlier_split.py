@@ -43,7 +43,12 @@ def earlier_split(job: Job, origin: Path | None, is_resumed: bool) -> SplitRecor
     if not is_resumed:  # A resume refuses any change of the columns.
         _check_same_inputs(job, before, origin)
     if (record := split_of_run(origin)) is None:
-        has_same_files = _has_split(before) and _train_files(before) & _train_files(job)
+        has_same_files = bool(_train_files(before) & _train_files(job))
+        if _holds_out(job) and has_same_files and not _has_split(before):
+            raise JobError(
+                f"{origin} has trained on the same file, and splits it in another way, so trained "
+                "samples could be scored. Name new data to evaluate on with --validation."
+            )
         if _holds_out(job) and (is_resumed or has_same_files):
             raise JobError(
                 f"The data has changed since {origin} was trained, and that run has no record of "
@@ -115,8 +120,8 @@ def _holds_out(job: Job) -> bool:
 
 
 def _train_files(job: Job) -> set[Path]:
-    assert job.task is not None
-    return {Path(job.root, name).resolve() for name in job.task.data_paths["train"]}
+    names = job.task.data_paths.get("train", ()) if job.task else ()
+    return {Path(job.root, name).resolve() for name in names}
 
 
 def _check_same_inputs(job: Job, before: Job, origin: Path) -> None:
