@@ -1,8 +1,8 @@
 """The base classes of the `task` section, through which each kind of task describes itself.
 
 To add a kind, derive its section from `TaskSection`, and add it to `AnySpec` in `task_specs.py`.
-The section names its code as `module:function`, so that only the jobs of that kind import it. No
-torch is imported.
+The section names its code as `module:function`, so that only the jobs of that kind import it. Its
+task supplies the questions of `tasks/learning_check.py`. No torch is imported.
 """
 
 from __future__ import annotations

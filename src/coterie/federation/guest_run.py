@@ -41,6 +41,7 @@ from coterie.runs.recorder import RunRecorder
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.building.allowed_calls import check_calls
 from coterie.tasks.datasets.data_signature import describe_data
+from coterie.tasks.learning_check import check_learning
 from coterie.training.random_state import repeatable
 from coterie.training.serialization import pack_state, tensor_parts, unpack_state
 from coterie.training.snapshot import MODEL_FILE, state_file
@@ -95,6 +96,8 @@ class GuestRun:
             )
         with forgetting_records(self._trainer, self._task):
             data.check(self._task, self._trainer.model, samples)
+            for line in check_learning(self._task, self._trainer.model):
+                say(line)
         say(f"Your data fit: {len(train):,} training samples, {len(test or ()):,} held out.")
         self.warning = record_noise_warning(job, layout.size, len(train))
         if self.warning:

@@ -37,6 +37,7 @@ from coterie.tasks.building.references import instantiate
 from coterie.tasks.building.table_task import read_dataset
 from coterie.tasks.datasets.data_signature import INPUT, describe_data, pin_model
 from coterie.tasks.datasets.samples import MapStyle
+from coterie.tasks.learning_check import check_learning
 from coterie.tasks.unstored_weights import check_resumed
 from coterie.training.record_privacy import batch_dependence_warning
 
@@ -90,6 +91,8 @@ class OwnerAgent:
         self.job = job
         self.task = task
         self.trainer = LocalTrainer(job, task, optimizer)
+        # A blank sample may stand in for the owner's data. Guests check their own.
+        self._check_lines = check_learning(task, self.trainer.model) if _names_data(job) else []
         is_pinned = isinstance(job.task, LanguageModelSpec)
         self.pins = {} if is_pinned else pin_model(task, self.trainer.model)
         self._base_warnings: list[str] = []
@@ -172,7 +175,11 @@ class OwnerAgent:
     def warnings(self) -> list[str]:
         """Return warnings about the base model and privacy, before any budget is spent."""
         job = self.job
-        texts = [*self._base_warnings, guest_noise_warning(job, self.layout.size)]
+        texts = [
+            *self._check_lines,
+            *self._base_warnings,
+            guest_noise_warning(job, self.layout.size),
+        ]
         if self.settings.scored_by == "guests" and not sent_scores(job):
             texts.append(
                 "Guests send no scores under these terms, so this run is not evaluated. Give the "

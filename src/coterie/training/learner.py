@@ -51,6 +51,7 @@ from coterie.tasks.host_inputs import pair_to_device
 from coterie.tasks.inputs.pipeline import InputPipeline
 from coterie.tasks.kept_environments import keep_environments
 from coterie.tasks.keras import KerasParts, mean_weight
+from coterie.tasks.learning_check import check_learning
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.type_checks import is_language_model, is_reinforcement, is_table
 from coterie.tasks.unstored_weights import check_resumed
@@ -135,6 +136,7 @@ class ModelLearner:
         self.task = setup.task
         self._pins = pin_model(self.task, self.model) if frozen_of is None else {}
         self.base_warnings: list[str] = []
+        self._check_lines: list[str] | None = None
         is_pretrained = isinstance(self.task, Supervised) and self.task.score_batch_size
         is_unlimited = is_pretrained and not own_limit_bytes()
         if is_unlimited and setup.device == "cpu" and device_free_bytes("cpu") > AMPLE_BYTES:
@@ -181,6 +183,12 @@ class ModelLearner:
         if not has_simulator(task, self.collector):
             return None
         return PolicyEvaluator(task, self.model, self.collector, self.setup.until, self.baseline)
+
+    def check_learning(self) -> list[str]:
+        """Make the check before the first step once, and return its lines."""
+        if self._check_lines is None:
+            self._check_lines = check_learning(self.task, self.model)
+        return self._check_lines
 
     @property
     def trained(self) -> ParameterVector:
@@ -810,6 +818,7 @@ class Remarks:
         self._learner = learner
         self._timed_agent = timed_agent  # the agent's name, if its waits for input are real
         self._reported: set[str] = set()
+        self._check_lines = learner.check_learning()
         chooses_precision = is_language_model(learner.task)
         self._precision_warning = "" if chooses_precision else slow_dtype_warning(learner.model)
 
@@ -817,7 +826,7 @@ class Remarks:
         """Return the warnings that have appeared since the last call."""
         task = self._learner.task
         collector = self._learner.collector
-        texts: list[str] = []
+        texts = [*self._check_lines]
         if isinstance(task, RemarkingTask):
             texts += task.remarks(self._learner.model)
         if collector is not None:

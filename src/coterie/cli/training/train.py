@@ -329,7 +329,8 @@ def train(
             stack.enter_context(fork_server_for_file(paths[0], overrides))
         job, path = load_job_or_data(paths, options, overrides, write_output, stack, runs)
         if options.dry_run:
-            write_output({"job": str(path)}, [f"{path} is valid. {_try_job(job)}"])
+            lines, extent = _try_job(job)
+            write_output({"job": str(path)}, [*lines, f"{path} is valid. {extent}"])
             return
         job = options.with_keys(job)
         job = options.settings().with_invitation(job, options.changed_keys)
@@ -339,18 +340,19 @@ def train(
         run_job(job, runs, resume_path, screen, write_output, invite=options.invite)
 
 
-def _try_job(job: Job) -> str:
-    """Make the checks with which a run starts, and say how far they went."""
+def _try_job(job: Job) -> tuple[list[str], str]:
+    """Make the checks with which a run starts. Return their lines, and how far they went."""
     from coterie.config.language_model import LanguageModelSpec
     from coterie.config.task_specs import SeparateSpec
     from coterie.launch.start.choose_trainer import check_launch
+    from coterie.tasks.learning_check import check_learning
     from coterie.training.job_setup import setup_from_job
 
     job, _, _ = check_launch(job, None)
     if job.script or isinstance(job.task, LanguageModelSpec | SeparateSpec):
-        return "Its model and data have not been tried."
-    setup_from_job(job, "cpu")
-    return "Its loss can be computed on the first samples."
+        return [], "Its model and data have not been tried."
+    lines = check_learning(setup_from_job(job, "cpu").task)
+    return lines, "Its loss can be computed on the first samples."
 
 
 def load_job_or_data(

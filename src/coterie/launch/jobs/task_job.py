@@ -28,6 +28,7 @@ from coterie.llm.training_data.chat_forms import field_name, parse_cell
 from coterie.llm.training_data.labelled_records import column_names
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.tasks.building.kinds import build_task, validate_task
+from coterie.tasks.learning_check import check_learning
 
 Draft = tuple[dict[str, Any], list[str]]  # the keys of a job, and lines that describe it
 SETTINGS = {"full", "validation", "compare", "changed_keys", "resume"}
@@ -110,7 +111,7 @@ def _completed(
     assert job.task is not None
     task: Any = build_task(job.name, job.task, job.root)
     if is_dry_run:
-        validate_task(task)
+        lines += check_learning(validate_task(task))
     for limit, lengths in getattr(task, "text_lengths", ()):
         if num := lengths.count(limit):
             lines.append(

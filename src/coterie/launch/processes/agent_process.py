@@ -558,6 +558,7 @@ def _build_learner(job: Job) -> ModelLearner:
         with seeded_rng(job.seed % 2**64):  # so that all agents split their data alike
             setup = setup_from_job(job, best_device())
         learner = ModelLearner(setup)
+        learner.check_learning()
         learner.warm_up(list(range(min(2, learner.task.num_train))))
     return learner
 
