@@ -53,6 +53,7 @@ from coterie.planner.partition.batch_shares import (
     timed_shares,
     uniform_batch,
     whole_shares,
+    without_noise,
 )
 from coterie.planner.partition.pipelines import pipeline_shares
 from coterie.sync.exchange import LinkSpeed
@@ -192,6 +193,7 @@ def shares_for(world: World, layout: Layout, strategy: Strategy) -> dict[str, in
         shares = dynamic_step_shares(world.batch, world.devices)
     else:
         shares = balanced_shares(world.batch, world.devices, world.share_slack)
+        shares = without_noise(shares, world.devices)
     if world.num_whole_parts and strategy.has_common_steps and not world.use_all:
         shares = whole_shares(world.batch, world.num_whole_parts, world.devices)
     needs_all = world.use_all or sum(map(bool, shares.values())) < strategy.min_members

@@ -17,6 +17,7 @@ MAX_SLACK = 0.5  # Several devices may want the same short sample.
 NUM_SAMPLED_COSTS = 512
 STRIDE = 1_000_003  # A large prime also samples sorted or alternating data evenly.
 
+MIN_GAIN_OF_ONE_SAMPLE = 1.1  # Timings of equal machines differ by up to this factor.
 SIMILAR_SPEED_RATIO = 0.8
 # A small batch makes a device look slow. If sizes followed speeds fully, it would keep shrinking.
 TIMED_SPEED_EXPONENT = 0.75
@@ -69,6 +70,25 @@ def balanced_shares(total: int, devices: Sequence[Device], slack: float) -> dict
         replace(d, overhead_s=d.overhead_s + slack * (longest_s - d.per_sample_s)) for d in devices
     ]
     return exact_shares(total, shifted)
+
+
+def without_noise(shares: Mapping[str, int], devices: Sequence[Device]) -> dict[str, int]:
+    """Return equal shares if these differ from them by one sample, and promise little.
+
+    If the devices are in fact equal, one more sample in a small share delays every step.
+
+    >>> noisy = [Device("a", 0.0, 1.0), Device("b", 0.0, 1.2)]
+    >>> unequal = [Device("a", 0.0, 1.0), Device("b", 0.0, 1.3)]
+    >>> without_noise({"a": 9, "b": 7}, noisy), without_noise({"a": 9, "b": 7}, unequal)
+    ({'a': 8, 'b': 8}, {'a': 9, 'b': 7})
+    """
+    size, rest = divmod(sum(shares.values()), len(devices))
+    equal = dict.fromkeys(shares, size)
+    fits = all(size <= device.max_batch for device in devices)
+    if rest or not fits or any(abs(share - size) > 1 for share in shares.values()):
+        return dict(shares)
+    is_noise = step_s(equal, devices) < MIN_GAIN_OF_ONE_SAMPLE * step_s(shares, devices)
+    return equal if is_noise else dict(shares)
 
 
 def balanced_step_s(shares: Mapping[str, int], devices: Sequence[Device], slack: float) -> float:
