@@ -168,7 +168,7 @@ def test_hidden_exchanges_do_not_make_links_faster(harness):
     assert h.run.measurements.sync_cost.slope == 1.0
 
 
-@pytest.mark.parametrize(("round_s", "is_doubted"), [(1.0, True), (100.0, False)])
+@pytest.mark.parametrize(("round_s", "is_doubted"), [(1.0, True), (10.0, False)])
 def test_links_are_doubted_only_where_synchronising_matters(harness, round_s, is_doubted):
     run = harness(until=ENDLESS).run_until_training().run
     run.planning.plan = replace(run.planning.plan, round_s=round_s)

@@ -344,8 +344,7 @@ def update_sync_cost(run: Run, sync_s: float, shortest_s: float = math.inf) -> N
     expected_s = _expected_sync_s(measurements, fixed_s, bytes_s)
     surest_s = min(sync_s, max(shortest_s, expected_s))
     is_sudden = is_jump(max(MIN_SYNC_S, surest_s), expected_s)
-    round_s = run.planning.plan.round_s if run.planning.plan else 0.0
-    is_notable = max(sync_s, expected_s) > MIN_PROBED_FRACTION * round_s
+    is_notable = _is_worth_probing(run, sync_s, expected_s)
     without_links_s = _exchange_s(run, latency_s=0.0, bytes_per_s=UNLIMITED_BYTES_PER_S)
     least_s = without_links_s + measurements.sync_cost.intercept
     may_be_links = is_sudden and is_notable and sync_s >= least_s
@@ -360,6 +359,18 @@ def update_sync_cost(run: Run, sync_s: float, shortest_s: float = math.inf) -> N
     measurements.sync_cost = replace(
         new_cost, intercept=max(0.0, new_cost.intercept), slope=max(min_factor, new_cost.slope)
     )
+
+
+def _is_worth_probing(run: Run, sync_s: float, expected_s: float) -> bool:
+    """Return whether a deviation justifies a probe, which pauses training.
+
+    A slightly longer synchronisation costs less than that pause. Faster links may allow much
+    shorter rounds, even if the synchronisation is a small part of the present ones.
+    """
+    round_s = run.planning.plan.round_s if run.planning.plan else 0.0
+    if sync_s > expected_s:
+        return sync_s - expected_s > NOTABLE_ROUND_FRACTION * round_s
+    return expected_s > MIN_PROBED_FRACTION * round_s
 
 
 def _changed_sync_s(run: Run) -> float | None:
@@ -486,7 +497,7 @@ def should_probe_links(run: Run) -> bool:
     if not plan.shares.keys() <= set(run.membership.group.members):  # the group is about to change
         return False
     _, bytes_s = _predicted_sync_s(run)
-    return max(1.0, slope) * bytes_s > MIN_PROBED_FRACTION * plan.round_s
+    return _is_worth_probing(run, slope * bytes_s, bytes_s)
 
 
 def _predicted_sync_s(run: Run) -> tuple[float, float]:
