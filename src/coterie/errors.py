@@ -19,6 +19,10 @@ class UserCodeError(JobError):
     """The user's code raised an exception, kept as `__cause__`, or returned an invalid value."""
 
 
+class SampleError(JobError):
+    """A sample of a batch cannot be read. The model is intact, so the run saves its steps."""
+
+
 class StrategyError(JobError):
     """A strategy is malformed, or cannot be used with this job."""
 

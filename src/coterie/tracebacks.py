@@ -10,7 +10,7 @@ import traceback
 from pathlib import Path
 from types import FrameType
 
-from coterie.errors import CoterieError, UserCodeError
+from coterie.errors import CoterieError, SampleError, UserCodeError
 
 _PACKAGE = str(Path(__file__).parent)
 _LIBRARY_FILE = re.compile(rf"^{re.escape(_PACKAGE)}|^<frozen|[\\/](torch|importlib)[\\/]")
@@ -41,8 +41,8 @@ def describe_error(error: BaseException) -> str:
 
 
 def is_of_user_code(error: BaseException) -> bool:
-    """Return whether the user's code raised or caused an error."""
-    return isinstance(error, UserCodeError) or not isinstance(error, CoterieError)
+    """Return whether the user's code or samples caused an error."""
+    return isinstance(error, UserCodeError | SampleError) or not isinstance(error, CoterieError)
 
 
 def traceback_of(error: BaseException) -> str:

@@ -1,5 +1,6 @@
 """An image is decoded once, and the cache never changes a sample."""
 
+import errno
 import json
 import os
 import shutil
@@ -17,7 +18,10 @@ from PIL import Image
 from coterie.config.images_spec import ImagesSpec
 from coterie.data.pretrained import model_cache
 from coterie.data.samples import image_cache
-from coterie.errors import JobError
+from coterie.errors import CheckpointError, JobError
+from coterie.machine.files import cache_space
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, CheckpointWriter
 from coterie.tasks import images
 from coterie.tasks.inputs import resized_images
 from coterie.training.learner import LearnerSetup, ModelLearner
@@ -31,7 +35,7 @@ ENTRY_BYTES = 4096
 def decoded(tmp_path, monkeypatch):
     """Write photos that do not fit in memory, and list the threads that decode one."""
     monkeypatch.chdir(tmp_path)
-    for module in (model_cache, image_cache):
+    for module in (model_cache, image_cache, cache_space):
         monkeypatch.setattr(module, "cache_folder", lambda: tmp_path / "cache")
     monkeypatch.setattr(resized_images, "MAX_MEMORY_BYTES", 0)
     monkeypatch.setattr(image_cache, "RESERVE_BYTES", 0)
@@ -136,6 +140,62 @@ def test_a_cache_that_cannot_be_written_changes_no_sample(problem, monkeypatch):
         monkeypatch.setenv("COTERIE_IMAGE_CACHE", "off")
     assert torch.equal(epoch(task_of()), expected)
     assert entries() == []
+
+
+def test_the_cache_leaves_files_for_the_run(monkeypatch):
+    monkeypatch.setattr(
+        image_cache, "num_free_files", lambda _: image_cache.RESERVE_FILES + 5 - len(entries())
+    )
+    epoch(task_of())
+    assert len(entries()) == 5
+
+
+def test_a_cache_that_meets_a_quota_gives_room_back_and_writes_no_more(monkeypatch):
+    plain = image_cache._new_file
+    refused = []
+
+    def new_file(path):
+        if len(entries()) < 8:
+            return plain(path)
+        refused.append(path)
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setattr(image_cache, "_new_file", new_file)
+    monkeypatch.setattr(image_cache, "RESERVE_FILES", 3)
+    task = task_of()
+    assert torch.equal(epoch(task), epoch(task))
+    assert (len(entries()), len(refused)) == (5, 1)
+
+
+def test_a_checkpoint_takes_the_room_of_the_cache(monkeypatch):
+    epoch(task_of())
+    plain = checkpoint.save
+
+    def save(*arguments):
+        if entries():
+            raise CheckpointError("No room.") from OSError(errno.EDQUOT, "Disk quota exceeded")
+        return plain(*arguments)
+
+    monkeypatch.setattr(checkpoint, "save", save)
+    writer = CheckpointWriter(Path.cwd(), num_kept=1)
+    writer.add(CheckpointData(20, {"model": b"weights"}, {}))
+    assert [(each.path.name, each.error) for each in writer.close()] == [("step-20", "")]
+
+
+def test_an_unreadable_image_ends_a_run_after_its_steps_are_saved(monkeypatch):
+    monkeypatch.setenv("COTERIE_IMAGE_CACHE", "off")
+    monkeypatch.setenv("COTERIE_INPUT_WORKERS", "0")
+    plain = ModelLearner.step
+
+    def step(learner, batch):
+        if learner.num_steps == 2:
+            os.rename("photos", "away")
+        return plain(learner, batch)
+
+    monkeypatch.setattr(ModelLearner, "step", step)
+    failed = run("train", "photos", "--set", "batch=2", exit_code=1)
+    assert "cannot be read" in " ".join(failed.output.split())
+    assert Path("runs/photos/checkpoints/step-2").is_dir()
 
 
 def test_a_lent_machine_keeps_the_images_of_a_queued_job_in_its_workspace(monkeypatch):

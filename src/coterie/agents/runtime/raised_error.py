@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from coterie.errors import CoterieError, TrainingError, UserCodeError, quoted
+from coterie.errors import CoterieError, SampleError, TrainingError, UserCodeError, quoted
 from coterie.machine.compute.less_memory import SampleTooLarge
 from coterie.machine.compute.torch_device import empty_cache, free_bytes, is_out_of_memory
 from coterie.tasks.building.references import remedy_for
@@ -36,7 +36,7 @@ def describe_raised(error: Exception) -> CodeRaised:
     """Build the message that describes an exception to the coordinator."""
     is_certain = isinstance(error, ScriptRaised) and error.is_certain_elsewhere
     raised = _raised_by(error)
-    remedy = "then resume" if isinstance(error, UserCodeError) else remedy_for(raised)
+    remedy = "then resume" if isinstance(error, UserCodeError | SampleError) else remedy_for(raised)
     if isinstance(error, ScriptRaised) and error.advice:
         remedy = f"{remedy} {error.advice}".lstrip()
     return CodeRaised(

@@ -21,6 +21,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from coterie.errors import CoterieError
+from coterie.machine.files.cache_space import IMAGES
+from coterie.machine.files.cache_space import cache_folder as cache_folder
 
 if TYPE_CHECKING:
     from filelock import BaseFileLock
@@ -29,23 +31,12 @@ MODELS = "models"
 LAYERS = "weights"
 ROUNDED = "rounded"
 TOKENS = "tokens"
-IMAGES = "images"
 SAMPLES = "samples"
 NAME_FILE = ".name"
 DISK_REMEDY = (
     "Free some space, for example with `coterie cache clear`, or set HF_ASSETS_CACHE to another "
     "folder."
 )
-
-
-def cache_folder() -> Path:
-    """Return the folder of the cache, which follows HF_HOME and HF_ASSETS_CACHE."""
-    try:
-        from huggingface_hub import constants
-    except ImportError:
-        home = os.environ.get("HF_HOME") or Path.home() / ".cache" / "huggingface"
-        return Path(os.environ.get("HF_ASSETS_CACHE") or Path(home, "assets"), "coterie")
-    return Path(constants.HF_ASSETS_CACHE, "coterie")
 
 
 def writable_models_folder() -> Path:

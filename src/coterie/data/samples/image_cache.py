@@ -11,23 +11,26 @@ import shutil
 import threading
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from coterie.data.pretrained.model_cache import IMAGES, NAME_FILE, cache_folder, mark_used
+from coterie.data.pretrained.model_cache import NAME_FILE, mark_used
 from coterie.errors import JobError
 from coterie.machine.compute.memory_limit import parse_size
+from coterie.machine.files.cache_space import IMAGES, NO_SPACE, cache_folder, num_free_files
 from coterie.runs.folder.written_files import JOB_CACHE_VARIABLE
 
 LIMIT_VARIABLE = "COTERIE_IMAGE_CACHE"
 DEFAULT_LIMIT_BYTES = 20 << 30
 RESERVE_BYTES = 2 << 30  # of free disk space, which checkpoints need more than a cache does
+RESERVE_FILES = 2000
 CHECKSUM_BYTES = 4
 BLOCK_BYTES = 4096  # A file takes whole blocks of the disk.
 NUM_PORTIONS = 16  # Other processes also write, so each takes its room in portions of the limit.
 CLOCK_MARGIN_S = 2.0  # File systems round the time of a file.
+Entry = tuple[float, int, str]
 
 
 def image_cache_limit_bytes() -> int:
@@ -61,9 +64,10 @@ class ImageCache:
         self._name = name
         self._folder = Path(os.environ.get(JOB_CACHE_VARIABLE) or cache_folder(), IMAGES, version)
         self._image_bytes = image_bytes
+        self._entry_bytes = _on_disk(image_bytes + CHECKSUM_BYTES)
         self._limit_bytes = limit_bytes
         self._opened_s = time.time() - CLOCK_MARGIN_S
-        self._room_bytes = 0
+        self._num_allowed = 0  # the images that may be written before the disk is checked again
         self._is_full = False
         self._lock = threading.Lock()
 
@@ -99,30 +103,37 @@ class ImageCache:
                 return False
             with _new_file(self._path(digest)) as file:
                 file.write(pixels + _checksum(digest, pixels))
-        except OSError:
-            self._room_bytes = 0  # The next image checks the folder and the disk again.
+        except FileNotFoundError:  # The cache was cleared, and the next image creates it again.
+            self._num_allowed = 0
+            return False
+        except OSError as error:
+            self._stop_writing(is_over_quota=error.errno in NO_SPACE)
             return False
         return True
+
+    def _stop_writing(self, is_over_quota: bool) -> None:
+        with self._lock:
+            was_full = self._is_full
+            self._is_full = True
+            if is_over_quota and not was_full:  # The reserve was not really free.
+                _delete(_entries(self._folder.parent), RESERVE_BYTES, RESERVE_FILES)
 
     def _path(self, digest: bytes) -> str:
         name = digest.hex()
         return f"{self._folder}{os.sep}{name[:2]}{os.sep}{name}"
 
     def _take_room(self) -> bool:
-        needed_bytes = _on_disk(self._image_bytes + CHECKSUM_BYTES)
         with self._lock:
-            if self._room_bytes < needed_bytes and not self._is_full:
-                self._is_full = True  # It stays so if the folder cannot be written.
-                portion_bytes = max(needed_bytes, self._limit_bytes // NUM_PORTIONS)
-                self._room_bytes = self._make_room(portion_bytes)
-                self._is_full = self._room_bytes < needed_bytes
+            if self._num_allowed <= 0 and not self._is_full:
+                self._num_allowed = self._make_room()
+                self._is_full = self._num_allowed <= 0
             if self._is_full:
                 return False
-            self._room_bytes -= needed_bytes
+            self._num_allowed -= 1
             return True
 
-    def _make_room(self, wanted_bytes: int) -> int:
-        """Delete old images until `wanted_bytes` fit, and return how many of those bytes do."""
+    def _make_room(self) -> int:
+        """Delete old images until a portion of new ones fits, and return how many of those do."""
         if not self._limit_bytes:
             return 0
         root = self._folder.parent
@@ -131,15 +142,29 @@ class ImageCache:
         used_bytes = sum(size for _, size, _ in _entries(root))
         free_bytes = shutil.disk_usage(root).free - RESERVE_BYTES
         room_bytes = min(self._limit_bytes - used_bytes, free_bytes)
-        if room_bytes < wanted_bytes:
-            old = sorted(entry for entry in _entries(root) if entry[0] < self._opened_s)
-            for _, size, path in old:
-                with suppress(OSError):
-                    os.unlink(path)
-                    room_bytes += size
-                if room_bytes >= wanted_bytes:
-                    break
-        return min(room_bytes, wanted_bytes)
+        num_files = num_free_files(root) - RESERVE_FILES
+        num_wanted = max(1, self._limit_bytes // NUM_PORTIONS // self._entry_bytes)
+        lacking_bytes = num_wanted * self._entry_bytes - room_bytes
+        if lacking_bytes > 0 or num_files < num_wanted:
+            old = (entry for entry in _entries(root) if entry[0] < self._opened_s)
+            freed_bytes, num_freed = _delete(old, lacking_bytes, num_wanted - num_files)
+            room_bytes += freed_bytes
+            num_files += num_freed
+        return min(num_wanted, room_bytes // self._entry_bytes, num_files)
+
+
+def _delete(entries: Iterable[Entry], wanted_bytes: int, num_wanted: int) -> tuple[int, int]:
+    """Delete the oldest images until enough bytes and files are free, and return both amounts."""
+    freed_bytes = 0
+    num_freed = 0
+    for _, size, path in sorted(entries):
+        if freed_bytes >= wanted_bytes and num_freed >= num_wanted:
+            break
+        with suppress(OSError):
+            os.unlink(path)
+            freed_bytes += size
+            num_freed += 1
+    return freed_bytes, num_freed
 
 
 def _new_file(path: str) -> BinaryIO:
@@ -153,7 +178,7 @@ def _new_file(path: str) -> BinaryIO:
     return open(path, "xb")
 
 
-def _entries(root: Path) -> Iterator[tuple[float, int, str]]:
+def _entries(root: Path) -> Iterator[Entry]:
     """Yield the last use, the size on disk and the path of each image below a folder."""
     for folder, _, names in os.walk(root):
         if Path(folder) == root:  # Only lock files lie here.

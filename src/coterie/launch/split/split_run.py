@@ -16,7 +16,7 @@ from typing import Any
 from torch import nn
 
 from coterie.config.job import Job
-from coterie.errors import CheckpointError, NonFiniteError
+from coterie.errors import CheckpointError, NonFiniteError, SampleError
 from coterie.launch.split.split_delivery import StageOutputs
 from coterie.launch.split.split_restart import BeforeCrash
 from coterie.llm.post_training.user_process import RewardError
@@ -150,7 +150,7 @@ class SplitLoop:
             await self._feed.begin(self._learner, self._record.num_steps, self._later_batches())
             with suppress(Interrupted):
                 await self._train_and_evaluate()
-        except (NonFiniteError, RewardError):
+        except (NonFiniteError, RewardError, SampleError):
             await self._snapshot()
             raise
         finally:

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import errno
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from coterie.errors import CheckpointError
+from coterie.machine.files.cache_space import NO_SPACE, drop_cached_images
 from coterie.runs.checkpoints import best_weights, checkpoint
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.log import events
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -138,9 +140,18 @@ class CheckpointWriter:
             self._thread.shutdown(wait=False)
             raise
 
+    def _making_room(self, write: Callable[..., T], *args: object) -> T:
+        """Write into the run folder, at the cost of the cache if there is no room for both."""
+        try:
+            return write(self._run_folder, *args)
+        except CheckpointError as failure:
+            if not (_is_from_full_disk(failure) and drop_cached_images(self._run_folder)):
+                raise
+        return write(self._run_folder, *args)
+
     def _write_best(self, name: str, data: FileData, loss: float | None) -> list[events.Record]:
         try:
-            score = best_weights.keep_if_better(self._run_folder, name, data, loss)
+            score = self._making_room(best_weights.keep_if_better, name, data, loss)
         except CheckpointError as failure:
             if _is_from_full_disk(failure):
                 self._unwritten_best = self._unwritten_best | {name: data}
@@ -155,8 +166,8 @@ class CheckpointWriter:
         error = ""
         self._unwritten = None
         try:
-            path = checkpoint.save(
-                self._run_folder,
+            path = self._making_room(
+                checkpoint.save,
                 new_checkpoint.step,
                 new_checkpoint.files,
                 new_checkpoint.meta,
@@ -169,4 +180,4 @@ class CheckpointWriter:
 
 
 def _is_from_full_disk(failure: CheckpointError) -> bool:
-    return getattr(failure.__cause__, "errno", None) in (errno.ENOSPC, errno.EDQUOT)
+    return getattr(failure.__cause__, "errno", None) in NO_SPACE

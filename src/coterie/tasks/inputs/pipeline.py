@@ -22,6 +22,7 @@ from typing import Any
 import torch
 from torch.utils.data import default_collate
 
+from coterie.errors import JobError, SampleError, UserCodeError
 from coterie.machine.dependencies.torch_internals import tree_leaves
 from coterie.machine.limits.input_workers import num_input_workers
 from coterie.tasks.inputs.idle_clock import IdleClock
@@ -95,6 +96,10 @@ class InputPipeline:
                 self.await_samples(indices)
             with _active(_Read(self, indices, lambda: self._after(indices), os.getpid())):
                 yield
+        except UserCodeError:
+            raise
+        except JobError as error:
+            raise SampleError(str(error)) from error
         finally:
             self._clock.stop()
             self.waited_s += self._clock.take_idle_s()
