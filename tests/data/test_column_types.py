@@ -102,7 +102,7 @@ def test_the_stored_notation_decides_what_a_number_means():
         ([f"{n % 24}:30" for n in range(60)], "time"),
         ([f"1.{n % 9 + 1}.10" for n in range(60)], "category"),
         ([f"{n % 9 * 2111:05}" for n in range(60)], "category"),
-        ([f"{'$€'[n % 2]}{n % 30}" for n in range(60)], "category"),
+        ([f"{'$€'[n % 2]}{n % 10}" for n in range(60)], "category"),
         ([f"parcel {n} came late" for n in range(60)], "text"),
         ([f"这个包裹来得太晚了{n}" for n in range(60)], "text"),
         ([f"ab-{n}-cd" for n in range(60)], "ignored"),

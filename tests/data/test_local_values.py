@@ -69,9 +69,8 @@ def test_magnitudes_among_plain_numbers_are_multiplied_or_reported():
     spec, notes = fit([f"{n / 100}万" if n % 2 else n for n in NUMBERS])
     assert read(spec, "9800", "1.2万") == [9800, 12_000]
     assert "'1.05万' is read as 10500" in notes
-    spec, notes = fit([f"{n / 100}k" if n % 2 else n for n in NUMBERS])
-    assert spec.columns[0].kind != "number"
-    assert "mixes units" in notes
+    with pytest.raises(JobError, match="mixes units"):
+        fit([f"{n / 100}k" if n % 2 else n for n in NUMBERS])
     spec, _ = fit([f"{n}万" for n in NUMBERS])
     assert "read as a number in 万" in read_columns(table(x=["98", "2万"]), spec.inputs[:1])[1][0]
 

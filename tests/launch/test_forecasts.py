@@ -351,6 +351,50 @@ def test_a_counter_is_forecast_precisely():
     assert load("t", "latest")(preprocess("t", "t.csv")).flatten().tolist() == expected
 
 
+SOLD = np.flatnonzero((np.random.default_rng(0).random(100) < 0.6) | (N % 99 == 0))
+
+
+@pytest.mark.parametrize(
+    ("values", "rows", "gaps"),
+    [
+        (N % 4 + 1, SOLD, "zero"),
+        (N % 4, SOLD, "unknown"),
+        (SALES - 120, SOLD, "unknown"),
+        (SALES, np.delete(N, [10, 22, 41, 60]), "unknown"),
+        (SALES, N, None),
+    ],
+)
+def test_the_values_show_what_a_date_without_a_row_means(values, rows, gaps):
+    write(t=DAYS[rows], y=values[rows])
+    assert fit().forecast.gaps == gaps
+
+
+@pytest.mark.parametrize("rows", [SOLD, SOLD[SOLD % 5 > 0]])
+def test_unclear_gaps_are_refused_with_an_option(rows):
+    write(t=DAYS[rows], y=SALES[rows])
+    with pytest.raises(JobError, match="--gaps zero"):
+        fit()
+    assert (fit(gaps="zero").forecast.gaps, fit(gaps="zero").forecast.every) == ("zero", 1)
+
+
+def test_series_without_rows_for_zeros_are_forecast_as_with_them():
+    values = np.append(np.isin(N, SOLD) * (N % 4 + 1), (N % 3 == 0) * (N < 90))
+    columns = {"s": np.repeat(["a", "b"], 100), "t": np.tile(DAYS, 2), "y": values}
+    write(**{name: each[values > 0] for name, each in columns.items()})
+    inputs, keys = future(spec := fit(series=["s"]))
+    datasets = read_datasets(spec, ".")
+    write(**columns)
+    assert (inputs.tolist(), keys) == (future(spec)[0].tolist(), future(spec)[1])
+    for sparse, whole in zip(datasets, read_datasets(spec, "."), strict=True):
+        assert all(map(torch.equal, sparse.tensors, whole.tensors))
+
+
+def test_zeros_are_not_added_without_their_known_columns():
+    write(t=DAYS[SOLD], price=SOLD % 5, y=SOLD % 4 + 1)
+    with pytest.raises(JobError, match="they lack price"):
+        fit(known=["price"])
+
+
 def test_losing_to_a_simple_method_causes_a_warning():
     write(t=DAYS, y=N.clip(0, 94))
     output = " ".join(coterie("train t.csv --label y --forecast 5 --epochs 1").output.split())

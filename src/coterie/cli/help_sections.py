@@ -38,7 +38,7 @@ _TRAINING = {
 }
 _DATA = (
     "label ignore objective missing date-order encoding model validation split-by-time "
-    "split-by-group forecast series known"
+    "split-by-group forecast series known gaps categorical"
 )
 _LOADING = {"Loading the model": "step device model use"}
 _LARGE = {"Large models": "agents memory stages bits context"}

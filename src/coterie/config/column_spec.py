@@ -39,7 +39,7 @@ UNTYPED_KEYS = ("bins", "fill", "categories")
 KEYS_BY_TYPE = {
     "number": ("bins", "fill", "unit", "decimal"),
     "category": ("categories", "other", "buckets", "width", "factors"),
-    "date": ("order", "first_year", "period", "utc", "utc_offsets_h", "parts", "years"),
+    "date": ("order", "language", "first_year", "period", "utc", "utc_offsets_h", "parts", "years"),
     "time": ("utc_offsets_h", "parts"),
     "text": ("buckets", "width", "max_tokens", "subwords"),
 }
@@ -92,6 +92,8 @@ class ColumnSpec(JobSection):
     order: DateOrder | None = None
     """The order of day, month and year. Dates such as 2024-01-31 and 31 Jan 2024 are accepted with
     any order. With `md`, the dates need no year, and any year is ignored."""
+    language: Annotated[str, Field(pattern=r"^[a-z]{2,3}(_[A-Za-z]{2,4})?$")] | None = None
+    """The language of the names of months, such as `de`. English names are always accepted."""
     first_year: Annotated[int, Field(strict=True, ge=1000, le=9900)] | None = None
     """The earliest year that two digits can mean. The default is 1969, so that 68 means 2068."""
     period: Period | None = None

@@ -12,6 +12,7 @@ from coterie.errors import JobError
 
 Steps = Annotated[int, Field(strict=True, ge=1)]
 Method = Literal["last_value", "drift", "seasonal_naive", "smoothing"]
+Gaps = Literal["zero", "unknown"]
 METHODS: tuple[Method, ...] = get_args(Method)
 
 
@@ -40,6 +41,9 @@ class ForecastSpec(JobSection):
     business_day: Literal["next", "previous"] | None = None
     """The business day that replaces a monthly date on a weekend. By default, the rows that a
     forecast reads decide this."""
+    gaps: Gaps | None = None
+    """What a time step without a row means. With `zero`, every series continues to the table's
+    last value. By default, such steps are unknown and cause a warning."""
     seasons: list[Steps] = Field(default=[1], min_length=1)
     """The lengths of the cycles, in time steps. The simple methods use the first."""
     context: Steps
@@ -53,7 +57,7 @@ class ForecastSpec(JobSection):
     forecast, which is combined with the model's. Without them, the model forecasts alone, in
     float32, and reads outliers as they are."""
 
-    _serialize = omitted_if_none("business_day", "weights")
+    _serialize = omitted_if_none("business_day", "gaps", "weights")
 
     @model_validator(mode="after")
     def _check_weights(self) -> ForecastSpec:

@@ -25,15 +25,23 @@ TABLE_SUFFIXES = (
 )
 UNSUPPORTED_SUFFIXES = (".xls", ".ods")  # These are never job files.
 TABLE_OPTIONS = (
-    *("label", "ignore", "objective", "missing", "date_order", "encoding"),
-    *("split_by_time", "split_by_group", "forecast", "series", "known"),
+    *("label", "ignore", "categorical", "objective", "missing", "date_order", "encoding"),
+    *("split_by_time", "split_by_group", "forecast", "series", "known", "gaps"),
 )
-INHERITED_OPTIONS = ("model", "ignore", "objective", "missing", "date_order", "forecast")
+INHERITED_OPTIONS = (
+    *("model", "ignore", "categorical", "objective"),
+    *("missing", "date_order", "forecast"),
+)
 
 
 class Objective(StrEnum):
     CLASSIFICATION = "classification"
     REGRESSION = "regression"
+
+
+class GapMeaning(StrEnum):
+    ZERO = "zero"
+    UNKNOWN = "unknown"
 
 
 class DateOrder(StrEnum):
@@ -52,6 +60,14 @@ class DataOptions:
     ignore: Annotated[
         list[str] | None,
         typer.Option(metavar="COLUMN", help="A column of a table to leave out. Can be repeated."),
+    ] = None
+    categorical: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="COLUMN",
+            help="A column to read as categories or text, not as numbers or dates. Can be "
+            "repeated.",
+        ),
     ] = None
     objective: Annotated[
         Objective | None,
@@ -130,6 +146,13 @@ class DataOptions:
             "be repeated.",
         ),
     ] = None
+    gaps: Annotated[
+        GapMeaning | None,
+        typer.Option(
+            metavar="MEANING",
+            help="Whether a date without a row means `zero` or `unknown` in a forecast.",
+        ),
+    ] = None
 
     def is_data(self, source: DataSource) -> bool:
         """Check whether the arguments name data. Raise JobError for an option that does not fit."""
@@ -206,15 +229,23 @@ class DataOptions:
         )
 
     def job_values(
-        self, data: DataSource, root: Path, overrides: Sequence[str] = ()
+        self,
+        data: DataSource,
+        root: Path,
+        overrides: Sequence[str] = (),
+        parent: object = None,
     ) -> tuple[dict[str, Any], list[str]]:
-        """Return the keys of a job in the folder `root` for this data, and lines to show."""
+        """Return the keys of a job in the folder `root` for this data, and lines to show.
+
+        `parent` is the `task` section of the run from which the job starts.
+        """
         if data.is_image_folder():
             from coterie.launch.jobs.image_job import image_job
 
             return image_job(
                 data.path, self.model, root, Path(self.validation) if self.validation else None
             )
+        from coterie.config.table_spec import TableSpec
         from coterie.data.features.table_fitting import SchemaOptions
         from coterie.data.series.fitting import ForecastOptions
         from coterie.launch.jobs.held_out import HeldOutOptions
@@ -226,6 +257,8 @@ class DataOptions:
             each.strip().startswith(("federation", "privacy")) for each in overrides
         )
         schema = SchemaOptions(order, self.model, self.encoding, self.missing or (), finds_ids)
+        inherited = parent.inputs if isinstance(parent, TableSpec) else ()
+        schema = replace(schema, categorical=self.categorical or (), inherited=inherited)
         if self.forecast:
             if is_classification or self.model or self.validation or self.split_by_group:
                 raise JobError(
@@ -233,10 +266,12 @@ class DataOptions:
                     "--objective classification, --model, --validation and --split-by-group."
                 )
             roles = self.split_by_time, self.series or (), self.known or ()
-            forecast = ForecastOptions(self.forecast, *roles)
+            forecast = ForecastOptions(self.forecast, *roles, self.gaps and self.gaps.value)
             return forecast_job(data, root, self.label, self.ignore or (), forecast, schema)
-        if self.series or self.known:
-            raise JobError("--series and --known describe a forecast. Add --forecast HORIZON.")
+        if self.series or self.known or self.gaps:
+            raise JobError(
+                "--gaps, --series and --known describe a forecast. Add --forecast HORIZON."
+            )
         held_out = HeldOutOptions(self.validation, self.split_by_time, self.split_by_group)
         return table_job(
             data, root, self.label, self.ignore or (), is_classification, schema, held_out
@@ -256,7 +291,9 @@ def write_data_job(
     else:
         from coterie.launch.jobs.inherited_job import inherited_job
 
-        own, _ = options.like_run(start).job_values(data, Path(), overrides)
+        own, _ = options.like_run(start).job_values(
+            data, Path(), overrides, start.job and start.job.task
+        )
         values, lines = inherited_job(own, start)
     path = write_numbered_job({"name": job_name(data), **values}, overrides)
     advice = f"To change it, edit the file and run: coterie train {shell_words(path)}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import islice
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,6 +14,7 @@ from coterie.config.column_spec import ColumnSpec, Period
 from coterie.data.features.column_cells import MAX_WRONG_SHARE, is_blank, locate, sample_cells
 from coterie.data.features.dates import (
     FIRST_SHORT_YEAR,
+    MAX_DATE_CHARS,
     YEARLESS,
     as_years,
     parse_date,
@@ -21,7 +23,8 @@ from coterie.data.features.dates import (
     utc_offset_h,
 )
 from coterie.data.features.local_dates import western_form
-from coterie.data.features.periods import parse_period, period_name
+from coterie.data.features.month_names import find_language, in_english
+from coterie.data.features.periods import PERIODS, parse_period, period_name
 from coterie.data.tables.arrow_cells import iso_seconds
 from coterie.data.tables.column import Column
 from coterie.data.tables.csv_table import CsvTable
@@ -41,6 +44,40 @@ FAR_YEAR = 2050  # Earlier years may well be due dates, and not dates of birth.
 NUM_QUICK_CELLS = 30
 RECENT_SERIALS = 40_179, 47_848  # Excel's numbers for the years 2010 to 2030
 _PLAIN_NUMBER = re.compile(r"-?\d{1,7}([.,]\d+)?")
+_WORD_AND_YEAR = re.compile(r"[^\s\d.,/:-]{3}[^\d]{1,6}\d\d|\d{4}\W+[^\W\d]{3}")
+
+
+def with_english_months(table: CsvTable, name: str, language: str | None) -> CsvTable:
+    """Translate the dates of a column whose months are named in another language."""
+    if language is None:
+        return table
+    translate = partial(in_english, language=language)
+    return table.with_cells({name: table.cells(name).replaced(translate)})
+
+
+def fit_language(cells: Column) -> str | None:
+    """Return the language in which a column names months, if its dates need one to be read."""
+    sample = [cell for cell in sample_cells(cells) if len(cell) <= MAX_DATE_CHARS]
+    named = [*filter(_WORD_AND_YEAR.search, dict.fromkeys(sample))]
+    if 2 * len(named) <= len(set(sample)) or all(map(_is_date, named)):
+        return None
+    language = find_language(named)
+    if language is None:
+        return None
+    num_translated = sum(_is_date(in_english(cell, language)) for cell in named)
+    return language if num_translated > sum(map(_is_date, named)) else None
+
+
+def fit_period(table: CsvTable, name: str) -> Period | None:
+    """Return the kind of period that a column names, such as the quarters of 2024Q1."""
+    sample = sample_cells(table.cells(name))
+    for period in PERIODS if sample else ():
+        wrong = (cell for cell in sample if parse_period(cell, period) is None)
+        # Numbers must all fit, since they can look like a year or a month by chance.
+        num_allowed = int(MAX_WRONG_SHARE * len(sample)) * (period in ("quarter", "week"))
+        if next(islice(wrong, num_allowed, None), None) is None:
+            return period
+    return None
 
 
 def read_dates(
@@ -166,11 +203,17 @@ def _is_gap(cell: str) -> bool:
 
 
 def fit_date_format(table: CsvTable, name: str, order: str | None = None) -> dict[str, str] | None:
-    """Return the `type` and `order` of a column of dates or times, or None for other columns.
+    """Return the `type`, `order` and `language` of dates or times, or None for other columns.
 
     Raises:
         JobError: If the dates can be read in several orders, and `order` is none of them.
     """
+    language = fit_language(table.cells(name))
+    keys = _fit_format(with_english_months(table, name, language), name, order)
+    return keys | {"language": language} if keys and language else keys
+
+
+def _fit_format(table: CsvTable, name: str, order: str | None) -> dict[str, str] | None:
     cells = table.cells(name)
     sample = [cell for cell in sample_cells(cells) if not _is_gap(cell)]
     first = (cell for cell in sample[:NUM_QUICK_CELLS] if not _PLAIN_NUMBER.fullmatch(cell))

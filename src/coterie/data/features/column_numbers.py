@@ -6,7 +6,7 @@ Shape suffixes: S is the number of samples.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -14,7 +14,13 @@ import numpy as np
 
 from coterie.data.features.column_cells import is_blank, locate
 from coterie.data.tables.arrow_cells import bare_amounts
-from coterie.data.tables.cell_amounts import MAGNITUDES, in_unit, split_magnitude
+from coterie.data.tables.cell_amounts import (
+    MAGNITUDES,
+    NEGATIVE_MARKS,
+    in_unit,
+    split_magnitude,
+    with_minus,
+)
 from coterie.data.tables.column import Column, Numbers
 from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
@@ -29,6 +35,19 @@ class Notation:
 
     unit: str | None = None
     decimal: str | None = None
+
+
+def with_minus_signs(table: CsvTable, names: Iterable[str]) -> CsvTable:
+    """Rewrite the negative amounts of these columns that look like (12.50) or 12.50-."""
+    changed = {}
+    for name in names:
+        cells = table.cells(name)
+        others = cells.take(np.flatnonzero(~cells.is_number))
+        if others.contains(NEGATIVE_MARKS).any() and any(
+            with_minus(cell) != cell for cell in others.distinct[0]
+        ):
+            changed[name] = cells.replaced(with_minus)
+    return table.with_cells(changed) if changed else table
 
 
 def _without_units(table: CsvTable, units: Mapping[str, str | None]) -> CsvTable:
@@ -96,8 +115,22 @@ def _fit_decimal(table: CsvTable, units: Mapping[str, str | None], notes: list[s
     if any(units[name] for name in ambiguous) and table.separator == ",":
         table = replace(table, separator="")  # Commas between cells say nothing about 1.200 €.
     if has_comma or ambiguous:
-        notes += numbers_with_gaps(table, [*units])[1]  # This refuses mixed and doubtful marks.
+        doubts = numbers_with_gaps(table, [*units])[1]  # This refuses mixed and doubtful marks.
+        for name in ambiguous if doubts else ():
+            _check_not_thousands(table, name)
+        notes += doubts
     return "." if ambiguous else None
+
+
+def _check_not_thousands(table: CsvTable, name: str) -> None:
+    """Refuse 1.250 beside 950. Without such a neighbour, a wrong mark only changes the scale."""
+    point_S, comma_S = table.cells(name).readings
+    if len(whole := np.flatnonzero((point_S == comma_S) & (point_S != 0))):
+        found = locate(table, name, np.argmax(abs(point_S - comma_S) > 0))
+        raise JobError(
+            f"The column {name} has {found} beside {locate(table, name, whole[0])}, so its point "
+            "is ambiguous. Save the numbers without thousands separators, or with four decimals."
+        )
 
 
 def _has_point(table: CsvTable, name: str, unit: str | None) -> bool:
@@ -111,6 +144,7 @@ def read_numbers(
     table: CsvTable, notations: Mapping[str, Notation]
 ) -> tuple[dict[str, Numbers], list[str]]:
     """Return these columns as numbers with NaN for missing values, and warnings."""
+    table = with_minus_signs(table, notations)
     bare = _without_units(table, {name: each.unit for name, each in notations.items()})
     # A federated guest's file need not be written like the owner's.
     unknown = [name for name, each in notations.items() if not each.decimal or table.is_by_record]
@@ -123,9 +157,10 @@ def read_numbers(
         is_bare_S = table.cells(name).is_number & (numbers[name] != 0)
         if is_bare_S.any() and (abs(numbers[name][is_bare_S]) <= 1).all():
             row = is_bare_S.argmax()
-            notes.append(
-                f"The column {name} has {locate(table, name, row)}, which is read as "
-                f"{numbers[name][row]:g}%. If it is a fraction, multiply it by 100."
+            value = numbers[name][row]
+            raise JobError(
+                f"The column {name} holds percentages, so {locate(table, name, row)} may mean "
+                f"{value:g}% or {100 * value:g}%. Write it with a percent sign."
             )
     for name, unit in ((name, each.unit) for name, each in notations.items() if each.unit):
         if split_magnitude(unit)[0]:

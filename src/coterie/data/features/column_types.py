@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import asdict, dataclass
 from statistics import fmean
 from typing import Any
@@ -23,26 +24,37 @@ from coterie.data.features.column_dates import (
     fit_century,
     fit_date_format,
     fit_offsets,
+    fit_period,
     note_serials,
+    read_dates,
     read_times,
+    with_english_months,
 )
-from coterie.data.features.column_numbers import fit_notations, note_bare_numbers, read_numbers
+from coterie.data.features.column_numbers import (
+    fit_notations,
+    note_bare_numbers,
+    read_numbers,
+    with_minus_signs,
+)
+from coterie.data.features.near_values import check_not_near, other_readings
 from coterie.data.features.text_tokens import count_words, split_words
 from coterie.data.tables.arrow_cells import bare_amounts
-from coterie.data.tables.cell_amounts import in_unit, split_magnitude, unit_of
+from coterie.data.tables.cell_amounts import in_unit, split_magnitude, unit_of, with_minus
 from coterie.data.tables.column import Column
-from coterie.data.tables.csv_table import CsvTable
+from coterie.data.tables.csv_table import CsvTable, is_number
 from coterie.errors import JobError
 
 MIN_TEXT_WORDS = 4  # on average; shorter phrases are texts only if they rarely repeat
 CONSTANT = "it is constant or empty"
 IDENTIFIER = "it looks like an identifier"
+_FRACTION = re.compile(r"\d[.,]\d")
 _PADDED_CODE = re.compile(r"0\d{3,}")  # such as a postal code
 _LETTER_CODE = re.compile(r"\d+([A-Za-z]|st|nd|rd|th)")  # such as a seat or a rank
 _LONG_CODE = re.compile(r"\+?\d{9,}[\dXx]")  # such as a telephone or an identity number
 _TIMESTAMP = re.compile(r"(1\d|20)\d{8}(\d{3}){0,3}|(19|20)\d\d[01]\d[0-3]\d(\d\d){1,3}")
 # Beside a plain 950, the letter of 1.2k is not a unit that all numbers share.
 SHORT_MAGNITUDES = ("k", "K", "m", "M", "B", "bn", "mn", "w", "W", "тыс", "млн", "млрд")
+LEDGER_SIDES = ("cr", "dr")  # These stand for a sign, which depends on the kind of account.
 
 
 @dataclass(frozen=True)
@@ -60,27 +72,41 @@ def ignored(reason: str) -> TypedColumn:
 
 
 def infer_types(
-    table: CsvTable, label: str, is_classification: bool | None, date_order: str | None = None
+    table: CsvTable,
+    label: str,
+    is_classification: bool | None,
+    date_order: str | None = None,
+    categorical: Collection[str] = (),
 ) -> tuple[dict[str, TypedColumn], list[str]]:
-    """Return the type of each column, and warnings. The label is a number or a category."""
+    """Return the type of each column, and warnings. The label is a number or a category.
+
+    Raises:
+        JobError: If an input nearly reads as numbers or dates, and is not among `categorical`.
+    """
     found = dict[str, TypedColumn]()
     units = dict[str, str | None]()
     notes = list[str]()
     for name in table.names:
         cells = table.cells(name)
         is_label = name == label
+        if name in categorical and not is_label:
+            found[name] = of_words(cells)
+            continue
         if not is_label and (keys := fit_date_format(table, name, date_order)):
             found[name] = of_dates(table, name, keys)
             notes += note_serials(table, name, is_date=True)
             continue
         is_code = is_classification if is_label else _has_codes(cells)
         wants_number = is_label and is_classification is False
-        unit = None if is_code else _find_unit(table, name, is_label, wants_number, notes)
+        signed = with_minus_signs(table, [name] if wants_number or _may_be_signed(cells) else [])
+        unit = None if is_code else _find_unit(signed, name, is_label, wants_number, notes)
         if unit is not None or wants_number:
             units[name] = unit or None
+        elif is_label:
+            found[name] = TypedColumn({"type": "category"}, cells)
         else:
-            found[name] = TypedColumn({"type": "category"}, cells) if is_label else of_words(cells)
-    notations, doubts = fit_notations(table, units)
+            found[name] = of_words(cells) if is_code else _of_other_cells(table, name)
+    notations, doubts = fit_notations(with_minus_signs(table, units), units)
     for name, values in read_numbers(table, notations)[0].items():
         keys = {key: value for key, value in asdict(notations[name]).items() if value}
         found[name] = TypedColumn({"type": "number", **keys}, values)
@@ -88,8 +114,25 @@ def infer_types(
     return {name: found[name] for name in table.names}, [*notes, *doubts]
 
 
+def _may_be_signed(cells: Column) -> bool:
+    """Tell amounts from a few grades such as 2- or answers such as (1)."""
+    sample = set(sample_cells(cells))
+    is_varied = len(sample) > FEW_VALUES or any(map(_FRACTION.search, sample))
+    return is_varied and any(is_number(each) or unit_of(each) for each in map(with_minus, sample))
+
+
+def _of_other_cells(table: CsvTable, name: str) -> TypedColumn:
+    cells = table.cells(name)
+    if len(cells.distinct[0]) > FEW_VALUES and (period := fit_period(table, name)):
+        times_s = read_dates(table, name, period=period)
+        return TypedColumn({"type": "date", "period": period}, times_s)
+    check_not_near(table, name)
+    return of_words(cells)
+
+
 def of_dates(table: CsvTable, name: str, keys: dict[str, str]) -> TypedColumn:
-    """Read a column that has the `type` and `order` in `keys`."""
+    """Read a column that has the `type`, `order` and `language` in `keys`."""
+    table = with_english_months(table, name, keys.get("language"))
     if keys["type"] == "time":
         seconds = read_times(table, name)
         first_year = None
@@ -142,8 +185,8 @@ def _find_unit(
         units = {cell: found for cell in words if (found := unit_of(cell))}
         has_bare = bool((np.fmax(*map(abs, cells.readings)) > 0).any())
         unit = _shared_unit(set(units.values()), has_bare)
-        if unit is None and len(units) == len(words) > FEW_VALUES:
-            _report_units(table, name, units, is_label, notes)
+        if unit is None and is_label and len(units) == len(words) > FEW_VALUES:
+            _check_label_units(table, name, units)
         # A few values with a word, such as 1, 2 and "3 plus", are categories.
         is_few = len(units) <= FEW_VALUES and (has_bare or 2 * len(units) <= sum(words.values()))
         if unit and is_few and _is_word(unit) and not wants_number:
@@ -179,7 +222,8 @@ def _shared_unit(units: set[str], has_bare: bool) -> str | None:
     ('万', '', None)
     """
     base, *others = {split_magnitude(unit)[1] for unit in units}
-    if others or (has_bare and base.rstrip(".") in SHORT_MAGNITUDES):
+    word = base.rstrip(".")
+    if others or (has_bare and (word in SHORT_MAGNITUDES or word.lower() in LEDGER_SIDES)):
         return None
     return base if has_bare else min(sorted(units), key=split_magnitude)
 
@@ -189,18 +233,16 @@ def _note_converted(name: str, units: dict[str, str], unit: str) -> list[str]:
     return [f"In {name}, {cell.strip()!r} is read as {in_unit(cell, unit)}{unit}."] if cell else []
 
 
-def _report_units(
-    table: CsvTable, name: str, units: dict[str, str], is_label: bool, notes: list[str]
-) -> None:
+def _check_label_units(table: CsvTable, name: str, units: dict[str, str]) -> None:
     by_unit = {split_magnitude(unit)[1]: cell.strip() for cell, unit in units.items()}
     if len(by_unit) > 1 and all(_LETTER_CODE.fullmatch(cell) for cell in by_unit.values()):
         return
     cells = table.cells(name)
     examples = [*by_unit.values(), cells[int(cells.is_number.argmax())].strip()]
-    problem = f"The column {name} mixes units, as in {examples[0]!r} and {examples[1]!r}."
-    if is_label:
-        raise JobError(f"{problem} Convert them to one unit, or pass --objective classification.")
-    notes.append(f"{problem} It is not read as numbers, unless you convert them to one unit.")
+    raise JobError(
+        f"The column {name} mixes units, as in {examples[0]!r} and {examples[1]!r}. Convert them "
+        "to one unit, or pass --objective classification."
+    )
 
 
 def _report_words(
@@ -220,7 +262,7 @@ def _report_words(
         raise JobError(
             f"The column {name} holds numbers, but has {found}. Correct the value or leave the "
             "cell empty. If it marks a missing value, name it with --missing."
-            + ("" if is_label else " To leave the column out, pass --ignore.")
+            + ("" if is_label else f" {other_readings(name)}")
         )
     advice = " If that marks a missing value, name it with --missing." if has_many else ""
     notes.append(f"The column {name} is not read as numbers, because it has {found}.{advice}")

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.data.features.local_dates import western_form
+from coterie.data.features.month_names import ENGLISH, month_numbers
 
 DAY_S = 86_400
 YEAR_S = 31_556_952
@@ -25,11 +26,6 @@ YEARLESS = "md"  # the order of dates without a year
 LEAP_YEAR = "2000"  # Dates without a year are placed in it.
 EXCEL_EPOCH_DAYS = -25_569
 _SERIAL = re.compile(r"[2-5]\d{4}(\.\d+)?")  # Excel counts days, and these are 1954 to 2064.
-_MONTH_NAMES = (
-    *("january", "february", "march", "april", "may", "june", "july", "august"),
-    *("september", "october", "november", "december"),
-)
-_MONTHS = {name[:end]: n for n, name in enumerate(_MONTH_NAMES, 1) for end in (3, 4, None)}
 # Ambiguous names have their most common meaning.
 _ZONES_H = {
     **{"z": 0, "utc": 0, "gmt": 0, "bst": 1, "cet": 1, "cest": 2, "eet": 2, "eest": 3, "msk": 3},
@@ -104,8 +100,9 @@ def _fields(text: str, order: str | None) -> list[str]:
         return (
             [fields[order.index(letter)] for letter in "ymd"] if order and order != YEARLESS else []
         )
-    months = [str(_MONTHS[field]) for field in fields if field in _MONTHS]
-    match months, [field for field in fields if field not in _MONTHS]:
+    numbers = month_numbers(ENGLISH)
+    months = [str(numbers[field]) for field in fields if field in numbers]
+    match months, [field for field in fields if field not in numbers]:
         case [month], [year] if len(year) == 4:
             return [year, month, "1"]
         case [month], [first, last]:

@@ -6,26 +6,15 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from functools import reduce
 
+from coterie.data.features.month_names import in_english
 from coterie.data.tables.cell_numbers import MAX_VALUE_CHARS
 
 # The year before the first one of each era
 _ERAS = {"令和": 2018, "平成": 1988, "昭和": 1925, "大正": 1911, "民國": 1911, "民国": 1911}
-_MONTHS = {
-    "jan": "янв(?:ар[ья])?|يناير",
-    "feb": "февр?(?:ал[ья])?|فبراير",
-    "mar": "мар(?:та?)?|مارس",
-    "apr": "апр(?:ел[ья])?|[أإا]بريل",
-    "may": "ма[йя]|مايو",
-    "jun": "июн[ья]?|يونيو",
-    "jul": "июл[ья]?|يوليو",
-    "aug": "авг(?:уста?)?|[أا]غسطس",
-    "sep": "сент?(?:ябр[ья])?|سبتمبر",
-    "oct": "окт(?:ябр[ья])?|[أا]كتوبر",
-    "nov": "нояб?(?:р[ья])?|نوفمبر",
-    "dec": "дек(?:абр[ья])?|ديسمبر",
-}
-_MONTH = re.compile("|".join(rf"\b(?P<{name}>{forms})\b" for name, forms in _MONTHS.items()))
+# Their names of months are read without a `language` in the job.
+LANGUAGES = "ru", "ar"
 _MORNING = "上午|早上|早晨|凌晨|午前|오전|ص"
 _EVENING = "晚上|傍晚"
 _HALF = f"{_MORNING}|{_EVENING}|下午|中午|午後|오후|م"
@@ -59,7 +48,7 @@ def western_form(cell: str) -> str:
         text = unicodedata.normalize("NFKC", text)
         text = re.sub(r"\d", lambda digit: str(int(digit[0])), text)
         text = _ERA.sub(lambda era: f"{_ERAS[era[1]] + int(era[2].replace('元', '1'))}年", text)
-        text = _MONTH.sub(lambda month: month.lastgroup or "", _FILLERS.sub("", text))
+        text = reduce(in_english, LANGUAGES, _FILLERS.sub("", text))
         text = _DAY.sub(_day, text)
         text = _TIME_OF_HALF.sub(_time_of_half, _SPOKEN_TIME.sub(_spoken_time, text))
     return " ".join(text.split())

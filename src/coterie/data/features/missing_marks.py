@@ -8,8 +8,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 import numpy as np
 
 from coterie.data.features.column_cells import FEW_VALUES, count_cells, is_blank
-from coterie.data.features.column_dates import is_date_or_time
-from coterie.data.tables.cell_amounts import unit_of
+from coterie.data.features.column_dates import fit_language, is_date_or_time
+from coterie.data.features.month_names import in_english
+from coterie.data.tables.cell_amounts import unit_of, with_minus
 from coterie.data.tables.column import Column
 from coterie.data.tables.csv_table import CsvTable, is_number, list_columns
 
@@ -43,7 +44,11 @@ def find_marks(cells: Column, allows_word: bool, known: Collection[str] = ()) ->
     rows = rows[~cells.take(rows).contains(_DIGIT)]
     valued = np.delete(np.arange(len(cells)), rows)
     probed = set(cells.take(valued[:: 1 + len(valued) // NUM_PROBED_ROWS]))
-    if not len(rows) or not probed or not all(map(_is_value, probed)):
+    if not len(rows) or not probed:
+        return []
+    if language := fit_language(Column(sorted(probed))):
+        probed = {in_english(cell, language) for cell in probed}
+    if not all(map(_is_value, probed)):
         return []
     counts = count_cells(cells.take(rows).replaced(str.strip))
     marks = [cell for cell in counts if not is_blank(cell)]
@@ -60,7 +65,8 @@ def find_marks(cells: Column, allows_word: bool, known: Collection[str] = ()) ->
 
 
 def _is_value(cell: str) -> bool:
-    return is_number(cell) or bool(unit_of(cell)) or is_date_or_time(cell)
+    signed = with_minus(cell)
+    return is_number(signed) or bool(unit_of(signed)) or is_date_or_time(cell)
 
 
 def note_marks(marks: Mapping[str, Sequence[str]]) -> Iterator[str]:

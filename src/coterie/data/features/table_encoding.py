@@ -26,7 +26,12 @@ from coterie.data.features.column_cells import (
     locate,
     without_marks,
 )
-from coterie.data.features.column_dates import note_other_times, read_dates, read_times
+from coterie.data.features.column_dates import (
+    note_other_times,
+    read_dates,
+    read_times,
+    with_english_months,
+)
 from coterie.data.features.column_numbers import Notation, numbers_with_gaps, read_numbers
 from coterie.data.features.dates import as_years
 from coterie.data.features.table_codes import encode_compact
@@ -87,6 +92,7 @@ def read_values(
 
 def _read_cells(table: CsvTable, column: ColumnSpec) -> Any:
     if column.kind == "date":
+        table = with_english_months(table, column.name, column.language)
         return read_dates(
             table, column.name, column.order, bool(column.utc), column.first_year, column.period
         )

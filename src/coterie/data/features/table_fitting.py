@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.config.column_spec import ColumnSpec
 from coterie.data.features.column_cells import (
     UNKNOWN,
     category_indices,
@@ -47,7 +48,7 @@ from coterie.data.features.table_split import LabelledRows, Split
 from coterie.data.features.tags import find_combination
 from coterie.data.features.text_tokens import needs_subwords, split_words
 from coterie.data.tables.column import Column
-from coterie.data.tables.csv_table import CsvTable
+from coterie.data.tables.csv_table import CsvTable, find_columns
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
@@ -86,11 +87,21 @@ class SchemaOptions:
     finds_ids: bool = True  # A federated job goes to its guests, so it must not list IDs.
     text: str = ""  # a column that is read as text, whatever it holds
     max_tokens: int | None = None
+    categorical: Sequence[str] = ()  # columns that are never read as numbers or dates
+    inherited: Sequence[ColumnSpec] = ()  # the inputs of the run from which the job starts
 
     @property
     def marks(self) -> list[str]:
         """The marks for missing values that are not blank."""
         return [mark for mark in self.missing if mark.strip()]
+
+    def categorical_among(self, names: Sequence[str]) -> list[str]:
+        """Return the columns of a table that are not searched for numbers or dates."""
+        if self.inherited:
+            parsed = {spelling(c.name) for c in self.inherited if c.bins or c.parts is not None}
+            return [name for name in names if spelling(name) not in parsed]
+        named = [*self.categorical, *filter(None, [self.text])]
+        return [names[place] for place in find_columns(names, named)]
 
 
 @dataclass(frozen=True)
@@ -125,10 +136,11 @@ def fit_table(
             "Remove some, or write your own dataset: coterie init"
         )
     table = without_marks(table, {name: missing for name in table.names if name != unused})
+    categorical = schema.categorical_among(table.names)
     marks = _fit_marks(table, label, is_classification, unused)
     table = without_marks(table, marks)
     used = table.select([name for name in table.names if name != unused]) if unused else table
-    inputs, notes = infer_types(used, label, is_classification, schema.date_order)
+    inputs, notes = infer_types(used, label, is_classification, schema.date_order, categorical)
     target = inputs.pop(label)
     if schema.text:
         inputs[schema.text] = TypedColumn({"type": "text"}, table.cells(schema.text))

@@ -16,7 +16,12 @@ from numpy.typing import NDArray
 
 from coterie.config.task_section import SPLIT_VERSION
 from coterie.data.features.column_cells import is_blank, locate
-from coterie.data.features.column_dates import fit_century, fit_date_format
+from coterie.data.features.column_dates import (
+    fit_century,
+    fit_date_format,
+    fit_language,
+    with_english_months,
+)
 from coterie.data.features.duplicates import (
     combine,
     count_chance_repeats,
@@ -153,8 +158,9 @@ class LabelledRows:
         if not order and self.table.cells(name).is_number[self.rows_S].mean() > 0.5:
             times_S = self.table.select([name]).numbers(is_blank)[self.rows_S, 0]
         else:
-            order = order or (fit_date_format(self.table, name) or {}).get("order")
-            times_S = fit_century(self.table, name, order, is_utc=True)[0][self.rows_S]
+            table = with_english_months(self.table, name, fit_language(self.table.cells(name)))
+            order = order or (fit_date_format(table, name) or {}).get("order")
+            times_S = fit_century(table, name, order, is_utc=True)[0][self.rows_S]
         if len(missing := self.rows_S[np.isnan(times_S)]):
             raise JobError(
                 f"A split by time needs a time in every row, but the column {name} has "

@@ -17,7 +17,8 @@ from coterie.data.features.column_types import TypedColumn, ignored, infer_types
 from coterie.data.features.dates import YEAR_S
 from coterie.data.features.missing_marks import fit_marks, note_marks
 from coterie.data.features.table_encoding import read_values
-from coterie.data.features.table_fitting import fit_columns, fit_label
+from coterie.data.features.table_fitting import SchemaOptions, fit_columns, fit_label
+from coterie.data.series.gaps import describe_gaps, fit_gaps
 from coterie.data.series.history import History
 from coterie.data.series.lags import NUM_CYCLES
 from coterie.data.series.samples import ERROR_WEIGHT, FIRST_METHOD, LABEL
@@ -50,13 +51,16 @@ class ForecastOptions:
     time: str = ""
     series: Sequence[str] = ()
     known: Sequence[str] = ()
+    gaps: str | None = None
 
 
 def fit_forecast(
-    table: CsvTable, options: ForecastOptions, date_order: str | None, missing: Sequence[str]
+    table: CsvTable, options: ForecastOptions, schema: SchemaOptions
 ) -> tuple[dict[str, Any], History, dict[str, str], list[str]]:
     """Return the task's keys, its series, the reasons to ignore columns, and lines to print."""
     label = table.names[-1]
+    date_order = schema.date_order
+    missing = schema.marks
     times, series, known = (
         [table.names[place] for place in find_columns(table.names, names)]
         for names in ([options.time] * bool(options.time), options.series, options.known)
@@ -67,7 +71,9 @@ def fit_forecast(
     if len({time, label, *series, *known}) < 2 + len(series) + len(known):
         raise JobError("The dates, --label, --series and --known must be different columns.")
     table = without_marks(table, marks := fit_marks(table, [*known, label], label))
-    inputs, notes = infer_types(table.select([*known, label]), label, False, date_order)
+    used = table.select([*known, label])
+    categorical = schema.categorical_among(table.names)
+    inputs, notes = infer_types(used, label, False, date_order, categorical)
     inputs = {time: dates, **inputs}
     notes += note_serials(table, time, is_date=True) if "period" not in dates.keys else ()
     for name in marks:
@@ -76,7 +82,7 @@ def fit_forecast(
     inputs |= {name: TypedColumn({"type": "category"}, table.cells(name)) for name in series}
     inputs |= {name: ignored(UNDECLARED) for name in others if name != time}
     times_s = on_calendar(np.where(np.isnan(target.values), np.nan, dates.values))
-    roles = {"horizon": options.horizon, "time": time, "series": series}
+    roles = {"horizon": options.horizon, "time": time, "series": series, "gaps": options.gaps}
     forecast, train_end_s = _fit_periods(np.unique(times_s[~np.isnan(times_s)]), roles)
     train = np.flatnonzero(times_s < train_end_s)
     # The history reports how it reads the spellings of a series' name.
@@ -95,8 +101,7 @@ def fit_forecast(
     keys |= {"missing": [*missing]} if missing else {}
     keys |= fit_label(target.values[train], label)
     keys |= {"forecast": forecast.model_dump(exclude_none=True), "columns": columns}
-    spec = TableSpec(train="", **keys)
-    history = History(table, read_values(table, spec.history_columns)[0], spec)
+    history = _fit_history(table, keys)
     history.samples("validation")  # An empty period must stop the job from being written.
     history.samples("test")
     keys["forecast"]["weights"] = weights = _fit_weights(history)
@@ -111,7 +116,18 @@ def fit_forecast(
         f"The rest comes from simple methods, with a season of length {forecast.seasons[0]:,}: "
         f"{', '.join(f'{weight:.0%} {name}' for name, weight in weights.items() if weight)}.",
     ]
-    return keys, history, reasons, [*lines, *notes, *note_marks(marks)]
+    return keys, history, reasons, [*lines, *describe_gaps(history), *notes, *note_marks(marks)]
+
+
+def _fit_history(table: CsvTable, keys: dict[str, Any]) -> History:
+    """Arrange the rows as series, and add to `keys` what steps without a row mean."""
+    spec = TableSpec(train="", **keys)
+    values = read_values(table, spec.history_columns)[0]
+    history = History(table, values, spec)
+    if history.forecast.gaps or (gaps := fit_gaps(history)) is None:
+        return history
+    keys["forecast"]["gaps"] = gaps
+    return History(table, values, TableSpec(train="", **keys))
 
 
 def _fit_weights(history: History) -> dict[str, float]:
@@ -125,22 +141,25 @@ def _fit_weights(history: History) -> dict[str, float]:
 def _fit_periods(times_s: NDArray[Any], roles: Mapping[str, Any]) -> tuple[ForecastSpec, float]:
     """Return the forecast for these distinct times, and the end of its training period."""
     horizon = roles["horizon"]
+    has_zero_gaps = roles["gaps"] == "zero"
     if len(times_s) < (needed := MIN_HORIZONS * horizon + MIN_EXTRA_STEPS):
         raise JobError(
             f"A horizon of {horizon:,} needs values on {needed:,} dates to train and evaluate, but "
             f"there are only {len(times_s):,}. Lower --forecast, or add earlier rows."
         )
-    keys = {**roles, **fit_calendar(times_s)}
+    keys = {**roles, **fit_calendar(times_s, has_zero_gaps)}
     cycles = keys.pop("seasons")
     [middle] = iso_dates(times_s[[len(times_s) // 2]], keys["unit"])
     draft = ForecastSpec(**keys, test_from=middle, validation=1, context=1)
     steps_s = time_steps(draft, times_s)
     steps_s = steps_s[(steps_s >= times_s[0]) & (steps_s <= times_s[-1])]
-    if not needed <= len(steps_s) <= MAX_STEPS_PER_DATE * len(times_s):
+    is_sparse = len(steps_s) > MAX_STEPS_PER_DATE * len(times_s)
+    if len(steps_s) < needed or (is_sparse and not has_zero_gaps):
         raise JobError(
             f"The {len(times_s):,} dates in {draft.time} are not regular: they span "
-            f"{len(steps_s):,} steps of {describe_step(draft)}. Correct wrong dates, add the "
-            "missing rows, or aggregate the rows to hours, days, weeks or months."
+            f"{len(steps_s):,} steps of {describe_step(draft)}. If steps without a row mean "
+            "zero, pass --gaps zero. Otherwise, correct wrong dates, or aggregate the rows to "
+            "hours, days, weeks or months."
         )
     num_test = horizon * max(1, int(TEST_SHARE * len(steps_s)) // horizon)
     keys["validation"] = max(horizon, int(VALIDATION_SHARE * len(steps_s)))

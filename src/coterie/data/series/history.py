@@ -68,9 +68,9 @@ class History:
         self.notes = list[str]()
         time = self.forecast.time
         self._time_cells = table.cells(time)
-        self._known = [n for n in spec.column_names if n not in (time, *self.forecast.series)]
+        self.known = [n for n in spec.column_names if n not in (time, *self.forecast.series)]
         # A known column may explain a spike, as a promotion does.
-        self._skips_outliers = self.forecast.weights is not None and not self._known
+        self._skips_outliers = self.forecast.weights is not None and not self.known
         self._has_label_R = ~np.isnan(values[spec.label])
         if not self._has_label_R.any():
             raise JobError(f"A forecast needs past values of {spec.label}. {ADD_HISTORY}")
@@ -121,11 +121,49 @@ class History:
         self.num_steps = sum(int(np.ptp(steps)) + 1 for steps in known if len(steps))
         if self.num_steps > MAX_CELLS:
             raise JobError(f"The series span more than {MAX_CELLS:,} steps. Remove old rows.")
-        if num_gaps := self.num_steps - sum(map(len, known)):
+        self._read_gaps(self.num_steps - sum(map(len, known)))
+
+    def _read_gaps(self, num_gaps: int) -> None:
+        """Count the steps without a row from each series' start on, and apply `forecast.gaps`."""
+        last = self.steps_R[self._has_label_R].max()
+        is_zero = self.forecast.gaps == "zero"
+        absent = []
+        for rows in self.series:
+            steps = self.steps_R[rows[self._has_label_R[rows]]]
+            if len(steps):
+                steps = np.arange(steps[0], (last if is_zero else steps[-1]) + 1)
+            absent.append(np.setdiff1d(steps, self.steps_R[rows], assume_unique=True))
+        self.num_absent = sum(map(len, absent))
+        if is_zero and self.num_absent:
+            self._add_zeros(absent)
+        elif num_gaps and not self.forecast.gaps:
             self.notes.append(
-                f"{spec.label} is missing at {num_gaps:,} of {self.num_steps:,} time steps. These "
-                "count as unknown. If they mean zero, add rows with 0."
+                f"{self.spec.label} is missing at {num_gaps:,} of {self.num_steps:,} time steps. "
+                "These count as unknown. If they mean zero, add rows with 0."
             )
+
+    def _add_zeros(self, absent: Sequence[NDArray[Any]]) -> None:
+        """Add rows for these steps of each series. They copy its name and its clock."""
+        if self.known:
+            raise JobError(
+                f"{self.num_absent:,} time steps have no row, so they lack {self.known[0]}. "
+                f"Add their rows with 0 for {self.spec.label}, or train without --known."
+            )
+        num_rows = len(self.steps_R)
+        pairs = [*zip(self.series, absent, strict=True)]
+        before = [rows[self.steps_R[rows].searchsorted(steps) - 1] for rows, steps in pairs]
+        sources_R = np.concatenate([np.arange(num_rows), *before])
+        self.values = {name: each.take(sources_R) for name, each in self.values.items()}
+        self._time_cells = self._time_cells.take(sources_R)
+        self.steps_R = np.concatenate([self.steps_R, *absent])
+        moves_s = self._dates_s[self.steps_R] - self._dates_s[self.steps_R[sources_R]]
+        self.values[self.forecast.time] += moves_s
+        self.values[self.spec.label][num_rows:] = 0
+        self._has_label_R = ~np.isnan(self.values[self.spec.label])
+        for number, (rows, steps) in enumerate(pairs):
+            joined = np.append(rows, num_rows + np.arange(len(steps)))
+            self.series[number] = joined[self.steps_R[joined].argsort()]
+            num_rows += len(steps)
 
     def _labelled(self) -> Iterator[tuple[NDArray[Any], NDArray[Any], NDArray[Any]]]:
         """Yield each series' labelled rows, their steps, and its values from the first step on."""
@@ -218,9 +256,9 @@ class History:
         for rows, (past, steps, values_T) in zip(self.series, self._labelled(), strict=True):
             steps_S = steps[-1] + leads_S
             rows_S = rows[self.steps_R[rows[:-1]].searchsorted(steps_S)]
-            if self._known and len(absent := steps_S[self.steps_R[rows_S] != steps_S]):
+            if self.known and len(absent := steps_S[self.steps_R[rows_S] != steps_S]):
                 raise JobError(
-                    f"The forecast of {self._name(rows[0])} needs {', '.join(self._known)} for "
+                    f"The forecast of {self._name(rows[0])} needs {', '.join(self.known)} for "
                     f"{self._dates(absent, past[-1])[0]}. Add a row with an empty "
                     f"{self.spec.label} for each of the next {forecast.horizon} steps."
                 )

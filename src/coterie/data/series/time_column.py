@@ -11,12 +11,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.config.column_spec import ColumnSpec, Period
-from coterie.data.features.column_cells import MAX_WRONG_SHARE, sample_cells
-from coterie.data.features.column_dates import fit_date_format, read_dates
+from coterie.config.column_spec import ColumnSpec
+from coterie.data.features.column_dates import (
+    fit_date_format,
+    fit_period,
+    read_dates,
+    with_english_months,
+)
 from coterie.data.features.column_types import TypedColumn, of_dates
 from coterie.data.features.dates import DAY_S, YEARLESS, utc_offset_h
-from coterie.data.features.periods import PERIODS, parse_period, period_name
+from coterie.data.features.periods import period_name
 from coterie.data.series.time_steps import fit_calendar, iso_dates, num_usual_steps
 from coterie.data.tables.csv_table import CsvTable, list_columns
 from coterie.errors import JobError
@@ -30,7 +34,7 @@ def fit_time_column(
     dates = [
         n for n, k in formats.items() if k.get("type") == "date" and k.get("order") != YEARLESS
     ]
-    periods = {name: period for name in names if (period := _fit_period(table, name))}
+    periods = {name: period for name in names if (period := fit_period(table, name))}
     # Any quantity may look like a year, so years count only if nothing else does.
     found = dates or [name for name in periods if periods[name] != "year"] or [*periods]
     if len(found) > 1:
@@ -48,20 +52,11 @@ def fit_time_column(
     written = of_dates(table, name, formats[name])
     keys = written.keys
     if "utc_offsets_h" in keys:
+        table = with_english_months(table, name, keys.get("language"))
         utc_s = read_dates(table, name, keys.get("order"), True, keys.get("first_year"))
         if _are_instants(written.values, utc_s):
             return name, TypedColumn(keys | {"utc": True}, utc_s)
     return name, written
-
-
-def _fit_period(table: CsvTable, name: str) -> Period | None:
-    sample = sample_cells(table.cells(name))
-    for period in PERIODS if sample else ():
-        num_wrong = [parse_period(cell, period) for cell in sample].count(None)
-        # Numbers must all fit, since they can look like a year or a month by chance.
-        if num_wrong <= MAX_WRONG_SHARE * len(sample) * (period in ("quarter", "week")):
-            return period
-    return None
 
 
 def _are_instants(written_R: NDArray[Any], utc_R: NDArray[Any]) -> bool:

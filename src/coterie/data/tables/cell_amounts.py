@@ -37,6 +37,23 @@ _COMPOUND = re.compile(
     r"(\d,\d{3}|\d{1,4})(?!\d)"
 )
 _THOUSANDS = re.compile(r"((?<=[万萬만]) ?\d|(?<=[亿億억]) ?\d(?=.[万萬만]))[千천](?!\d)")  # 3万5千
+NEGATIVE_MARKS = "[-()\u2013\u2212]"
+_NEGATIVE = re.compile(r"\(\s*([\d.,].*)\)(.*)|([^-(]*\d) ?[-\u2212](\D*)|\u2013 ?(.*)()|- (.*)()")
+
+
+def with_minus(cell: str) -> str:
+    """Give a negative amount a leading minus sign. Any other cell stays as it is.
+
+    >>> [*map(with_minus, ["(1,200.50)", "12,50- €", "(3.5)%", "10-20", "(a)"])]
+    ['-1,200.50', '-12,50 €', '-3.5%', '10-20', '(a)']
+    """
+    if len(cell) > MAX_AMOUNT_CHARS or not (found := _NEGATIVE.fullmatch(cell.strip())):
+        return cell
+    number, unit = (part for part in found.groups() if part is not None)
+    if unit[:1].isalpha():  # The hyphen of 12-inch joins two words.
+        return cell
+    signed = f"-{number.strip()}{unit}"
+    return signed if is_number(signed) or unit_of(signed) else cell
 
 
 def split_unit(cell: str) -> tuple[str, str | None]:

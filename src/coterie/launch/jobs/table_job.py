@@ -95,9 +95,7 @@ def forecast_job(
     choose = partial(_choose_columns, label=label, ignored=ignored, split_column=options.time)
     with reading(path):
         table = read_all_columns(path, [label] if label else [], choose)
-        keys, history, reasons, lines = fit_forecast(
-            table, options, schema.date_order, schema.marks
-        )
+        keys, history, reasons, lines = fit_forecast(table, options, schema)
         num_train = len(history.samples("training")[0])
     task = _task_keys(path, root, encoding, {}) | keys
     task["model"]["with"]["width"] = FORECAST_WIDTH
