@@ -141,20 +141,19 @@ def _fit_weights(history: History) -> dict[str, float]:
 def _fit_periods(times_s: NDArray[Any], roles: Mapping[str, Any]) -> tuple[ForecastSpec, float]:
     """Return the forecast for these distinct times, and the end of its training period."""
     horizon = roles["horizon"]
-    has_zero_gaps = roles["gaps"] == "zero"
     if len(times_s) < (needed := MIN_HORIZONS * horizon + MIN_EXTRA_STEPS):
         raise JobError(
             f"A horizon of {horizon:,} needs values on {needed:,} dates to train and evaluate, but "
             f"there are only {len(times_s):,}. Lower --forecast, or add earlier rows."
         )
-    keys = {**roles, **fit_calendar(times_s, has_zero_gaps)}
+    keys = {**roles, **fit_calendar(times_s)}
     cycles = keys.pop("seasons")
     [middle] = iso_dates(times_s[[len(times_s) // 2]], keys["unit"])
     draft = ForecastSpec(**keys, test_from=middle, validation=1, context=1)
     steps_s = time_steps(draft, times_s)
     steps_s = steps_s[(steps_s >= times_s[0]) & (steps_s <= times_s[-1])]
     is_sparse = len(steps_s) > MAX_STEPS_PER_DATE * len(times_s)
-    if len(steps_s) < needed or (is_sparse and not has_zero_gaps):
+    if len(steps_s) < needed or (is_sparse and draft.gaps != "zero"):
         raise JobError(
             f"The {len(times_s):,} dates in {draft.time} are not regular: they span "
             f"{len(steps_s):,} steps of {describe_step(draft)}. If steps without a row mean "

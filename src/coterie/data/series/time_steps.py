@@ -53,10 +53,8 @@ def nearest_steps(spec: ForecastSpec, steps_s: NDArray[Any], times_s: NDArray[An
     return np.where(fits, places, -1)
 
 
-def fit_calendar(times_s: NDArray[Any], is_sparse: bool = False) -> dict[str, Any]:
+def fit_calendar(times_s: NDArray[Any]) -> dict[str, Any]:
     """Return the keys of `ForecastSpec` that describe these distinct, sorted times.
-
-    If they are sparse, their usual distance may be several steps.
 
     >>> fit_calendar(np.arange(9.0) * 2 * WEEK_S)
     {'every': 14, 'unit': 'day', 'seasons': [26]}
@@ -64,16 +62,15 @@ def fit_calendar(times_s: NDArray[Any], is_sparse: bool = False) -> dict[str, An
     >>> fit_calendar(np.append(months_s, months_s[-1] + WEEK_S))["unit"]
     'month'
     """
-    find_step = _common_step if is_sparse else _usual_step
     for unit, shift_s in (("month_end", DAY_S), ("month", 0)):
         months = _months(times_s + shift_s)
         offsets_s = times_s + shift_s - _seconds(months)
         usual_s = np.median(offsets_s)
         is_monthly = np.mean(offsets_s == usual_s) >= MIN_MONTHLY_SHARE
         if is_monthly and usual_s < (shift_s or 28 * DAY_S):
-            every = find_step(months.astype(np.int64))
+            every = _common_step(months.astype(np.int64))
             return {"every": every, "unit": unit, "seasons": [12 // every]}
-    step_s = find_step(times_s)
+    step_s = _common_step(times_s)
     unit = next(name for name, unit_s in UNITS_S.items() if step_s % unit_s == 0)
     keys: dict[str, Any] = {"every": step_s // UNITS_S[unit], "unit": unit}
     if DAY_S % step_s:
@@ -94,7 +91,10 @@ def _usual_step(times: NDArray[Any]) -> int:
 
 
 def _common_step(times: NDArray[Any]) -> int:
+    """Return the step of some times. If they are sparse, their usual distance may be several."""
     distances, counts = np.unique(np.diff(times).astype(np.int64), return_counts=True)
+    if 2 * counts.max() > counts.sum():
+        return _usual_step(times)
     # A single stray time must be reported, and must not shorten the steps.
     return int(np.gcd.reduce([_usual_step(times), *distances[counts > 2]]))
 
