@@ -21,33 +21,21 @@ def entries(files):
     return found
 
 
-def outcome(direct_runs, actual, queue, wait):
-    notes = {"queue": queue, "wait": wait}
-    return judge(entries({}), [*map(entries, direct_runs)], entries(actual), {}, notes)
-
-
 @pytest.mark.parametrize(
-    ("direct_runs", "actual", "note", "expected"),
+    ("direct_runs", "sequences", "actual", "expected"),
     [
-        ([FIRST], FIRST, "", "same"),
-        ([FIRST], FIRST, "See v0.", "although no file differs"),
-        ([FIRST], {}, "", "v0/a.pt is missing"),
-        ([FIRST], {}, "See v0/.", "named"),
-        ([FIRST], {}, "See v0/settings and v01.", "v0/a.pt is missing"),
-        ([FIRST], FIRST | {"extra": ""}, "", "extra should not exist"),
-        ([{"key": Entry("file", 0o600)}], {"key": ""}, "", "mode 644 instead of 600"),
-        (LOGS, {"log": "b\na\n"}, "", "same"),
-        (LOGS, {"log": "b\n"}, "See log.", "is lost"),
-        ([FIRST, SECOND], FIRST | SECOND_MOVED, "v0 is now v1.", "named"),
-        ([FIRST, SECOND], FIRST | SECOND_MOVED, "", "no note in queue or wait"),
-        ([FIRST, SECOND], SECOND | FIRST | SECOND_MOVED, "v0 is now v1.", "mixes the files"),
-        ([FIRST, SECOND], FIRST | {"v1/settings": "b", "v2/b.pt": "b"}, "v0", "nowhere whole"),
+        ([FIRST], [], FIRST, ""),
+        ([FIRST], [], {}, "v0/a.pt is missing"),
+        ([FIRST], [], FIRST | {"extra": ""}, "extra should not exist"),
+        ([], [], FIRST, "v0/a.pt should not exist"),
+        ([{"key": Entry("file", 0o600)}], [], {"key": ""}, "mode 644 instead of 600"),
+        (LOGS, [], {"log": "b\na\n"}, ""),
+        (LOGS, [{"log": "a\nb\n"}], {"log": "b\n"}, "log has other contents"),
+        ([FIRST, SECOND], [FIRST | SECOND_MOVED], FIRST | SECOND_MOVED, ""),
+        ([FIRST, SECOND], [FIRST | SECOND_MOVED], FIRST | SECOND, "settings has other contents"),
     ],
 )
-def test_outcomes(direct_runs, actual, note, expected):
-    found = outcome(direct_runs, actual, note, note)
-    assert expected in " ".join(found.causes or [found.verdict])
-
-
-def test_both_screens_must_name_a_difference():
-    assert "no note in wait" in outcome([FIRST], {}, "See v0.", "").causes[0]
+def test_outcomes(direct_runs, sequences, actual, expected):
+    runs = [[*map(entries, each)] for each in (direct_runs, sequences)]
+    found = " ".join(judge(entries({}), *runs, entries(actual)))
+    assert expected in found if expected else not found

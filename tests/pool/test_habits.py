@@ -1,4 +1,4 @@
-"""Whatever a program's habits, a job gives the files of its direct run or names the differences.
+"""Whatever a program's habits, a job gives the files of its direct run, or is not done.
 
 All selected cells share one pool. `-k` selects rows or columns, and `-s` shows the table.
 """
@@ -38,6 +38,15 @@ if [ "$3" = together ]; then kill -STOP $$; fi
 SUBMIT = Path(__file__).parents[1] / "support/submit_studies.py"
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 RUNS = PurePosixPath(PROJECT, "runs")
+# Each job is tied to its machine with --on, and another machine may not add code to the project.
+ADDS_CODE = ("archives", "code_backup")
+# If two of these overlap, one has missed what the other has written, so it may have to run again.
+COLLIDES = (
+    *("numbered_folder", "first_free_name", "shared_sqlite", "checkpoint_by_copy", "memory_map"),
+    *("checkpoint_by_rename", "replaced_folder", "appended_logs", "rotated_log", "edited_in_place"),
+)
+ORDERS = {"alpha-first": TAGS, "omega-first": TAGS[::-1]}
+OWNERS = (*TAGS, *ORDERS)  # of the direct runs
 
 
 @dataclass(frozen=True)
@@ -73,45 +82,35 @@ class Study:
     def run_directly(self):
         for tag in TAGS[: len(self.jobs)]:
             self.write(tag)
-            disk = self.disk(tag)
-            env = {"PATH": PATH, "HOME": f"{disk.root}/home", "TMPDIR": f"{disk.root}/tmp"}
-            subprocess.run(
-                ["sh", "run.sh", tag, self.name],
-                cwd=disk.project,
-                env=env,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                check=True,
-            )
+            assert not self.run(tag, tag)
+        for owner, tags in ORDERS.items() if len(self.jobs) > 1 else ():
+            self.write(owner)
+            for tag in tags:
+                self.run(owner, tag)
+
+    def run(self, owner, tag):
+        disk = self.disk(owner)
+        env = {"PATH": PATH, "HOME": f"{disk.root}/home", "TMPDIR": f"{disk.root}/tmp"}
+        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL}
+        return subprocess.call(
+            ["sh", "run.sh", tag, self.name], cwd=disk.project, env=env, **streams
+        )
 
     def outcome(self, before, screens):
-        names = [job["name"] for job in self.jobs]
-        if errors := [screens[name]["error"] for name in names if screens[name]["error"]]:
-            return Outcome("wrong", tuple(f"A job is not done: {each.strip()}" for each in errors))
-        direct_runs = [self.disk(tag).read() for tag in TAGS[: len(names)]]
+        ends = {tag: screens[job["name"]] for tag, job in zip(TAGS, self.jobs, strict=False)}
+        texts = " ".join(" ".join(each["text"] for each in ends.values()).split())
+        direct_runs = [self.disk(tag).read() for tag in ends if ends[tag]["is_done"]]
         assert before not in direct_runs, f"{self.habit} has done nothing."
-        actual = self.disk("desk").read()
-        own = tuple(str(RUNS / name) for name in names)
-        copies = {path: actual.pop(path) for path in [*actual] if str(path).startswith(own)}
-        for machine in ("laptop", "spare"):
-            copies |= {machine / p: each for p, each in self.disk(machine).read_outside().items()}
-        for entries in (actual, *direct_runs):
+        sequences = [self.disk(owner).read() for owner in ORDERS if len(direct_runs) > 1]
+        own = tuple(str(RUNS / job["name"]) for job in self.jobs)
+        actual = {p: e for p, e in self.disk("desk").read().items() if not str(p).startswith(own)}
+        for entries in (actual, *direct_runs, *sequences):
             entries.pop(RUNS, None)
-        notes = {
-            screen: " ".join(note_in(screens[name][screen], name) for name in names).strip()
-            for screen in ("queue", "wait")
-        }
-        outcome = judge(before, direct_runs, actual, copies, notes)
-        if outcome.causes:
-            return Outcome("wrong", (*outcome.causes, f"The notes are {notes}."))
-        return outcome
-
-
-def note_in(screen, name):
-    """Return the indented lines below the row of a job."""
-    row = re.search(rf"^\d+ +{name} .*\n((?: +\S.*\n)*)", screen, re.MULTILINE)
-    assert row, f"{name} has no row in:\n{screen}"
-    return " ".join(row[1].split())
+        if differences := judge(before, direct_runs, sequences, actual):
+            return Outcome("wrong", (*differences, texts))
+        if len(direct_runs) < len(ends):
+            return Outcome("not done" if "coterie queue accept" in texts else "wrong", (texts,))
+        return Outcome("repeated" if "It has run again" in texts else "same", (texts,))
 
 
 def is_in_use(folder):
@@ -120,14 +119,14 @@ def is_in_use(folder):
 
 
 def run_in_pool(studies, top):
-    """Return what `queue` and `wait` show for each job."""
+    """Return what `wait` shows for each job."""
     plan = [{"project": str(each.disk("desk").project), "jobs": each.jobs} for each in studies]
     (top / "studies.json").write_text(json.dumps(plan))
     with private_network(top, "desk", "laptop", "spare") as hosts:
         for host in hosts:
             host.env = {"PATH": PATH, "TMPDIR": str(host.disk / "tmp"), "COLUMNS": "2000"}
-            for tag in TAGS:
-                host.hide(top / tag)
+            for owner in OWNERS:
+                host.hide(top / owner)
         desk, laptop, spare = hosts
         site = PausedPool(desk, laptop)
         site.join()
@@ -155,13 +154,13 @@ def outcomes(request, tmp_path_factory):
     items = [item for item in request.session.items if item.path == request.path]
     cells = [(item.callspec.params["habit"], item.callspec.params["column"]) for item in items]
     studies = [Study(*cell, f"study{number:03}", top) for number, cell in enumerate(cells)]
-    for owner in ("desk", "laptop", "spare", *TAGS):
+    for owner in ("desk", "laptop", "spare", *OWNERS):
         for name in ("home", "tmp"):
             (top / owner / name).mkdir(parents=True)
     befores = {study: study.write("desk") for study in studies}
     for study in studies:
         study.run_directly()
-    until(lambda: not any(is_in_use(top / tag) for tag in TAGS))  # Daemons outlive their parents.
+    until(lambda: not any(is_in_use(top / each) for each in OWNERS))  # Daemons outlive parents.
     screens = run_in_pool(studies, top)
     found = {(each.habit, each.column): each.outcome(befores[each], screens) for each in studies}
     print_table(found)
@@ -170,7 +169,12 @@ def outcomes(request, tmp_path_factory):
 
 @pytest.mark.parametrize("column", COLUMNS)
 @pytest.mark.parametrize("habit", HABITS)
-def test_a_job_gives_the_direct_files_or_names_each_difference(outcomes, habit, column):
+def test_a_job_gives_the_direct_files_or_is_not_done(outcomes, habit, column):
+    expected = {"same"}
+    if habit in ADDS_CODE and column != "desk_alone":
+        expected = {"not done"}
+    elif habit in COLLIDES and column.endswith("twice"):
+        expected.add("repeated")
     outcome = outcomes[habit, column]
-    if outcome.verdict == "wrong":
-        pytest.fail("\n".join(outcome.causes), pytrace=False)
+    if outcome.verdict not in expected:
+        pytest.fail("\n".join([outcome.verdict, *outcome.causes]), pytrace=False)

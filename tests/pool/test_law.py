@@ -219,12 +219,11 @@ def test_a_task_that_looks_for_a_file_at_home_runs_there_and_is_served(site):
 
 
 PREPARE = """
-import os, pickle, subprocess
+import os, pickle
 os.mkdir("features")
 open(path := os.path.abspath("features/0.txt"), "w").write("1")
-open("manifest.txt", "w").write(path)
-pickle.dump(path, open("manifest.pkl", "wb"))
-subprocess.run(["git", "rev-parse", "HEAD"])
+with open("m.pkl", "wb") as file:
+    pickle.dump(path, file)
 """
 
 
@@ -234,29 +233,49 @@ def ended(site, name):
 
 
 @pytest.mark.slow
-def test_a_later_job_reads_the_paths_of_an_earlier_one_or_fails(site):
-    reads = {
-        "text": "open('manifest.txt').read()",
-        "data": "pickle.load(open('manifest.pkl', 'rb'))",
-    }
-    for name, path in reads.items():
-        code = f"import os, pickle\nopen('{name}.txt', 'w').write(str(os.path.exists({path})))"
-        site.write({f"{name}.py": code})
-    site.write({"prepare.py": PREPARE, ".git/HEAD": "ref: refs/heads/main"})
-    site.desk.run("submit", "--input", ".", "python", "prepare.py")
-    for name in reads:
-        site.desk.run("submit", "--input", ".", "--after", "prepare", "python", f"{name}.py")
-    umask = os.umask(0o077)
+@pytest.mark.parametrize("program", ["python", "run"])
+def test_a_job_whose_paths_would_break_runs_again_at_home_before_the_next_one(site, program):
+    code = (
+        "import pickle\nopen('seen.txt', 'w').write(open(pickle.load(open('m.pkl', 'rb'))).read())"
+    )
+    site.write({"prepare.py": PREPARE, "later.py": code})
+    site.desk.run("submit", "--input", ".", program, "prepare.py")
+    site.desk.run("submit", "--input", ".", "--after", "prepare", "python", "later.py")
     site.join()
-    os.umask(umask)
+    until(lambda: "The absolute paths in m.pkl" in site.queue.get(1).reason)
+    assert not (site.desk.folder / "features").exists()
+    site.desk.run("pause", "--end")
     state, reason = ended(site, "prepare")
-    assert (site.desk.folder / "manifest.txt").stat().st_mode & 0o777 == 0o666 & ~umask
-    assert (state, "paths in manifest.pkl" in reason, "--input .git" in reason) == ("done", 1, 1)
-    state, reason = ended(site, "text")
-    assert (state, "after prepare" in reason) == ("done", True)
-    assert (site.desk.folder / "text.txt").read_text() == "True"
-    state, reason = ended(site, "data")
-    assert (state, "which the job prepare has left" in reason) == ("failed", True)
+    assert (state, "It has run again" in reason) == ("done", True), reason
+    assert (site.desk.folder / "seen.txt").read_text() == "1"
+
+
+@pytest.mark.slow
+def test_a_job_that_cannot_be_repaired_holds_up_the_next_one_until_it_is_accepted(site):
+    site.write({"prepare.py": PREPARE})
+    site.join()
+    until(lambda: "laptop" in site.desk.run("queue"))
+    site.desk.run("submit", "--input", ".", "--on", "laptop", "python", "prepare.py")
+    site.desk.run(
+        "submit", "--name=later", "--input=.", "--after=prepare", "cp", "features/0.txt", "a"
+    )
+    state, reason = ended(site, "prepare")
+    assert (state, "coterie queue accept prepare" in reason) == ("failed", True), reason
+    assert ended(site, "later") == ("failed", "prepare has failed.")
+    assert not (site.desk.folder / "features").exists()
+    site.desk.run("queue", "accept", "prepare")
+    site.desk.run("wait", "prepare", "later")
+    assert (site.desk.folder / "a").read_text() == "1"
+
+
+@pytest.mark.slow
+def test_without_the_filter_a_program_leaves_home_only_with_declared_inputs(site):
+    site.desk.run("submit", "--name=undeclared", "touch", "a")
+    site.desk.run("submit", "--name=declared", "--input", ".", "touch", "b")
+    site.join(COTERIE_OBSERVE_WRITES="off")
+    until(lambda: site.queue.get(2).ended_s and "Declare them" in site.queue.get(1).reason)
+    assert (site.queue.get(2).state, site.queue.get(2).reason) == ("done", "")
+    assert not (site.desk.folder / "a").exists()
 
 
 @pytest.mark.slow
@@ -272,10 +291,7 @@ def test_only_a_job_that_reads_an_earlier_log_or_a_variable_stays_at_home(site, 
     assert ended(site, "first") == ("done", "")
     site.desk.env["RATE"] = "3"
     site.desk.run("submit", "--remember", program, "other.py")
-    state, note = ended(site, "other")
-    # An agent has loaded native code, whose reads are not observed.
-    assert (state, "without the variable RATE" in note) == ("done", program == "run")
-    assert program == "run" or not note
+    assert ended(site, "other") == ("done", "")
     assert (site.desk.folder / log).read_text() == "2"
     for name in ("reader.py", "rate.py"):
         site.desk.run("submit", program, name)

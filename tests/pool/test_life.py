@@ -163,7 +163,7 @@ def test_a_job_file_sees_the_outputs_of_an_earlier_job_beside_its_frozen_code(qu
     names = ("labels.json", "rows.csv", "data/more.csv")
     for name in names:
         (home.path / home.plan.folder / name).write_text("newer")
-    hosting.deliver_files(queue, first, is_done=True)
+    hosting.deliver_files(queue, first)
     hosting.create_workspace(hosting.home_of(second), second)
     for folder in (".", second.submission.root):
         assert {Path(folder, name).read_text() for name in names} == {"newer"}
@@ -200,7 +200,7 @@ def test_removing_a_run_keeps_the_only_copies_of_files(cancelled):
     command("runs rm shop")
     assert not hosting.home_of(cancelled).path.exists()
     assert [each.name for each in Path("runs").iterdir()] == ["shop.files"]
-    assert Path("runs/shop.files/.replaced/history.csv").read_text() == "old\n"
+    assert Path("runs/shop.files/history.csv").read_text() == "old\nnew\n"
     command("runs rm --files shop")
     assert not [*Path("runs").iterdir()]
     assert Path("model.txt").read_text() == "half"

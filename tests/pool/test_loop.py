@@ -266,19 +266,6 @@ def test_every_job_ends_once_whatever_is_killed(make_pool, seed):
     assert pool.finishes == dict.fromkeys(pool.num_steps, 1)
 
 
-def test_the_queue_says_when_the_files_of_a_finished_job_were_set_aside(make_pool):
-    pool = make_pool("own")
-    pool.submit("plain", 2)
-    pool.submit("script", 2)
-    (folder := pool.folder / "runs/script/script-files/set-aside/laptop").mkdir(parents=True)
-    (folder / "best.pt").touch()
-    pool.drain()
-    assert set(states(pool).values()) == {"done"}
-    assert not pool.entry("plain").reason
-    assert "set-aside" in pool.entry("script").reason
-    assert "best.pt" in pool.entry("script").reason
-
-
 def test_the_dashboard_names_the_project_and_the_machine_of_an_ended_job(make_pool):
     pool = make_pool("own")
     pool.submit("job", 5)

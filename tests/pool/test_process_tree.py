@@ -225,7 +225,7 @@ def test_a_job_at_home_names_what_a_service_still_runs_in_its_workspace(site):
     service = site.desk.python("-c", SERVICE, str(site.desk.folder / "place"))
     until(lambda: not site.queue.active())
     job = site.queue.get(1)
-    assert job.state == "done"
+    assert job.state == "failed"
     assert "`sleep` (process " in job.reason, service.output
 
 

@@ -2,6 +2,7 @@
 
 import os
 from concurrent.futures import Future
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,12 +13,13 @@ from coterie.pool.submission import command_job
 from coterie.runs.folder.written_files import key_of
 from coterie.workspaces import messages, remote
 from coterie.workspaces.consent import Consent
-from coterie.workspaces.delivery import deliver
+from coterie.workspaces.delivery import deliver, set_aside
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.host import WorkspaceHost
 from coterie.workspaces.offer import WorkspaceOffer
 from coterie.workspaces.packages import Packages
 from coterie.workspaces.plan import Plan
+from coterie.workspaces.verdict import Circumstances
 
 
 @pytest.fixture
@@ -50,7 +52,7 @@ def submit(*words, program="python", **consent):
 class Started:
     """A job whose machines are called directly, in place of the fetch channel."""
 
-    def __init__(self, frozen, can_continue=True):
+    def __init__(self, frozen, can_continue=True, may_go_home=True):
         self.plan = Plan.model_validate_json(frozen.plan_for_job())
         run = Path("runs", self.plan.id).absolute()
         self.home = HomeWorkspace(self.plan, run, run.with_suffix(".files"))
@@ -59,7 +61,10 @@ class Started:
         self.services = {}
         self.traffic = []
         offer = WorkspaceOffer(self.home, self.plan.variables(), [])
-        self.host = WorkspaceHost(self.home, offer, "token", lambda: can_continue, print)
+        self.job = Circumstances(
+            has_declared_inputs=bool(self.plan.inputs), may_go_home=may_go_home
+        )
+        self.host = WorkspaceHost(self.home, offer, "token", lambda: can_continue, print, self.job)
         self.host.serve(SimpleNamespace(provide=self.services.__setitem__))
 
     def request(self, service, body=b""):
@@ -96,9 +101,17 @@ class Started:
         self.request(messages.STATUS, status.encode())
 
     def end(self, is_trial=False, is_best=False, is_done=True):
+        """Return what the queue says. `outcome` then tells whether the job is done."""
         if hasattr(self, "remote"):
             self.remote.send("v", is_last=True)
             self.report(**self.remote.last_findings())
-        notes = deliver(self.home, is_trial, is_best, is_done)
-        self.home.remove()
-        return " ".join(notes)
+        if not is_done:
+            return set_aside(self.home)
+        verdict = deliver(self.home, replace(self.job, is_trial=is_trial), is_best)
+        self.outcome = verdict.outcome
+        if verdict.outcome == "done":
+            self.home.remove()
+        return verdict.text
+
+    def accept(self):
+        return deliver(self.home, self.job, is_accepted=True).text

@@ -112,7 +112,8 @@ def test_a_command_runs_on_the_other_system(hosts, system):
     start_pool(owner, other)
     inputs = [f"--input={name}" for name in ("scans.txt", "数据", "log.txt", "old.txt")]
     owner.run("submit", "--on=other", *inputs, "python", "report.py")
-    assert "report.json lead into its workspace on other" in owner.run("wait")
+    assert "report.json lead to a folder on other" in owner.run("wait", exit_code=1)
+    owner.run("queue", "accept", "report")
     check_report(owner, system)
 
 

@@ -1,4 +1,4 @@
-"""A job's files arrive as it wrote them, or a note names the difference."""
+"""A job's files arrive as it wrote them, or the job is not done."""
 
 import base64
 import gzip
@@ -17,11 +17,13 @@ from pathlib import Path
 
 import pytest
 
+from coterie.errors import JobError
 from coterie.machine.files.written_paths import listen_for_writes
 from coterie.pool import freezing, hosting
 from coterie.pool.overview import fold_sweeps
 from coterie.runs.folder.find_run import JOB_NAME_VARIABLE, reserve_folder
-from coterie.workspaces import notes
+from coterie.workspaces import verdict
+from coterie.workspaces.consent import record_pool_variables
 from coterie.workspaces.delivery import show_new_files
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.messages import STATUS, Status
@@ -58,23 +60,15 @@ def test_paths_in_text_lead_into_the_project_and_then_into_the_next_workspace(is
 @pytest.mark.parametrize(
     "pack", [pickle.dumps, gzip.compress, zipped, lambda data: data.decode().encode("utf-32")]
 )
-def test_a_path_that_cannot_be_rewritten_is_named_and_its_file_is_unchanged(pack):
+def test_a_path_that_cannot_be_rewritten_sends_the_job_home(pack):
     job = Started(submit())
     folder = job.enter()
     (folder / "index.bin").write_bytes(data := pack(os.fsencode(folder / "a")))
     (folder / "other.bin").write_bytes(pack(b"relative/a"))
-    assert "The paths in index.bin lead into its workspace on laptop" in job.end()
+    assert "paths in index.bin lead to a folder on laptop" in job.end()
+    assert (job.outcome, os.path.exists("other.bin")) == ("repeat", False)
+    job.accept()
     assert Path("index.bin").read_bytes() == data
-
-
-def test_a_job_fails_when_it_follows_a_path_that_an_earlier_job_has_lost():
-    job = Started(submit())
-    job.host.lost = {"job-1f": "prepare"}
-    job.enter()
-    job.report(absent_outside=["/elsewhere/0.txt"])
-    assert not job.host.failure
-    job.report(absent_outside=["/store/job-1f/features/0.txt"])
-    assert "features/0.txt, which the job prepare has left" in job.host.failure
 
 
 @needs_posix
@@ -83,7 +77,7 @@ def test_links_that_leave_the_workspace_are_named(tmp_path):
     folder = job.enter()
     (folder / "data").symlink_to(tmp_path)
     (folder / "gone").symlink_to(tmp_path / "nothing")
-    assert "It has linked data, gone to a path on laptop" in job.end()
+    assert "It has linked data, gone to a path that only laptop has" in job.end()
 
 
 @needs_posix
@@ -111,7 +105,11 @@ def test_each_job_keeps_its_numbered_folder_whole(order):
     told = {name: jobs[name].end() for name in "ab"[::order]}
     moved = f"logs/v0-{jobs['b'].plan.id}"
     assert not told["a"]
-    assert f"this job's logs/v0 is now {moved}." in told["b"]
+    assert "has also written the folder logs/v0." in told["b"]
+    assert (jobs["b"].outcome, jobs["b"].home.state.rivals) == ("repeat", [jobs["a"].plan.id])
+    assert not (os.path.exists("logs/b"))
+    assert not (os.path.exists("b.txt"))
+    assert f"logs/v0 (now {moved})" in jobs["b"].accept()
     assert read(Path("logs/v0")) == {"settings": "a", "a.pt": "a"}
     assert read(Path(moved)) == {"settings": "b", "b.pt": "b"}
     assert (read(Path("logs/b")), Path("b.txt").read_text()) == ({"x": "b"}, os.path.abspath(moved))
@@ -121,7 +119,9 @@ def test_a_folder_is_not_merged_with_an_earlier_one_that_the_machine_lacked():
     write(Path(), earlier := {"logs/v0/settings": "earlier"})
     job = Started(submit(inputs=["train.py"]))
     write(job.enter(), {"logs/v0/settings": "job", "logs/v0/last.pt": "job"})
-    assert "logs/v0 is now" in job.end()
+    assert "changed logs/v0 on a machine that lacked" in job.end()
+    assert read(Path()) == earlier
+    job.accept()
     moved = f"logs/v0-{job.plan.id}"
     assert read(Path()) == earlier | {f"{moved}/settings": "job", f"{moved}/last.pt": "job"}
 
@@ -132,16 +132,16 @@ def test_a_job_that_starts_later_does_not_write_into_the_folder_of_a_running_one
     show_new_files(first.home)
     second = Started(submit())
     write(second.folder, {"out/b.pt": "b"})
-    assert "out is now" in second.end()
+    assert "has also written the folder out" in second.end()
     assert not first.end()
-    assert read(Path()) == {"out/a.pt": "a", f"out-{second.plan.id}/b.pt": "b"}
+    assert read(Path()) == {"out/a.pt": "a"}
 
 
 def test_the_folder_of_an_unfinished_job_is_named_and_stays_apart():
     job = Started(submit())
     write(Path(), direct := {"out/a.pt": "direct"})
     write(job.folder, {"out/b.pt": "job"})
-    assert "has the folder out, so this job's is only in" in job.end(is_done=False)
+    assert "Its version of out/b.pt is only in" in job.end(is_done=False)
     assert (read(Path()), read(job.home.kept)) == (direct, {"out/b.pt": "job"})
 
 
@@ -154,16 +154,15 @@ def test_the_project_has_only_the_best_trial_s_folder():
     assert read(Path()) == {"out/best.pt": "best"}
 
 
-@pytest.mark.parametrize(("start", "note"), [("", ""), ("name\n", "with the same line")])
-def test_lines_that_two_jobs_append_to_a_new_file_are_all_there(start, note):
+@pytest.mark.parametrize(("header", "outcome"), [("", "done"), ("name\n", "repeat")])
+def test_lines_that_two_jobs_append_to_a_new_file_are_merged_without_a_header(header, outcome):
     jobs = {name: Started(submit()) for name in "ab"}
-    told = ""
     for name, job in jobs.items():
-        write(job.enter(), {"results.txt": f"{start}{name}\n"})
+        write(job.enter(), {"results.txt": f"{header}{name}\n"})
         job.report(appended=[job.name("results.txt")])
-        told += job.end()
-    assert Path("results.txt").read_text() == f"{start}a\n{start}b\n"
-    assert note in told if note else not told
+        job.end()
+    assert jobs["b"].outcome == outcome
+    assert Path("results.txt").read_text() == ("name\na\n" if header else "a\nb\n")
 
 
 @pytest.mark.parametrize("looked", ["", "absent", "listed"])
@@ -177,28 +176,31 @@ def test_an_earlier_job_s_log_keeps_a_job_at_home_only_once_it_looks_for_it(look
     if looked:
         found[looked].append(job.name("train.log" if looked == "absent" else "."))
     job.report(**found)
-    assert job.host.must_restart == bool(looked)
+    assert job.home.state.is_void == bool(looked)
     assert ("looked for train.log" in job.home.state.obstacle) == bool(looked)
 
 
-def test_what_a_job_with_declared_inputs_has_missed_is_named(tmp_path):
+@pytest.mark.parametrize("may_go_home", [True, False])
+def test_a_job_that_misses_something_despite_its_declared_inputs_is_not_done(tmp_path, may_go_home):
     write(Path(), {"weights.pt": "1", ".git/HEAD": "1", "../stats.npy": "1"})
-    job = Started(submit(inputs=["train.py"]), can_continue=False)
+    job = Started(submit(inputs=["train.py"]), may_go_home=may_go_home)
     job.enter()
     outside = [str(tmp_path / "stats.npy"), str(tmp_path / "nowhere")]
     job.report(absent=[job.name("weights.pt")], absent_outside=outside, has_git_failed=True)
+    assert job.host.visitors["v"].is_dismissed == may_go_home
     told = job.end()
-    assert not job.host.must_restart
+    assert job.outcome == ("repeat" if may_go_home else "rejected")
     assert all(each in told for each in ("for weights.pt,", f"{outside[0]} on", "--input .git."))
 
 
 def test_a_python_job_needs_only_the_variables_that_it_reads(monkeypatch):
     monkeypatch.setenv("UNRELATED", "1")
     monkeypatch.setenv("RATE", "1")
+    record_pool_variables()
     job = Started(submit(), can_continue=False)
     assert job.enter({}).is_dir()
     job.report(variables=["RATE"])
-    assert job.host.must_restart
+    assert job.home.state.is_void
     assert "read the variable RATE," in job.home.state.obstacle
 
 
@@ -210,7 +212,7 @@ def test_a_run_within_a_command_does_not_take_the_name_of_its_job(monkeypatch):
 
 def test_a_note_names_folders_in_place_of_many_files():
     names = [f"~/study/{number}/a" for number in range(20)]
-    assert "written ~/b, ~/study/ on" in notes.sentence("left_outside", [*names, "~/b"])
+    assert verdict.list_paths([*names, "~/b"]) == "~/b, ~/study/"
 
 
 @pytest.fixture
@@ -261,7 +263,7 @@ def test_the_writes_of_any_program_are_observed(observe):
     """
     exit_code, found = observe("sh", "-ec", script)
     assert (exit_code, found.left_outside, found.appended) == (0, ["~/a", "~/b", "~/c"], ["log"])
-    assert (found.is_incomplete, found.has_hidden_writes) == (False, False)
+    assert not found.has_hidden_writes
 
 
 @pytest.mark.processes
@@ -275,7 +277,7 @@ def test_python_is_observed_on_any_system(observe):
     exit_code, found = observe(sys.executable, "-c", code, has_listener=False)
     assert (exit_code, found.variables, found.left_outside) == (0, ["RATE"], ["~/a"])
     absent = [name for name in found.absent if not name.endswith(".py")]
-    assert (absent, found.listed, found.is_incomplete) == (["data", "w.pt"], ["out"], True)
+    assert (absent, found.listed) == (["data", "w.pt"], ["out"])
 
 
 @pytest.mark.processes
@@ -312,6 +314,7 @@ def test_another_version_of_a_package_is_named(monkeypatch, release):
     hosting._record_machines(job.host)
     told = job.end()
     assert "on laptop with plum 1.0 instead of 2.0" in told if release == "1.0" else not told
+    assert job.outcome == ("repeat" if release == "1.0" else "done")
 
 
 def test_the_row_of_a_sweep_shows_a_trial_s_note():
@@ -325,13 +328,14 @@ def test_a_file_with_the_second_name_of_a_resumed_script_s_folder_is_named():
     job = Started(submit())
     write(job.enter(), {"12-00/best.txt": "12-30/a.pt", "12-00/a.pt": "1"})
     job.report(removed_links=[job.name("12-30")])
-    assert "so the paths in 12-00/best.txt have" in job.end()
+    assert "does not exist in 12-00/best.txt" in job.end()
 
 
 def test_a_pth_file_from_another_machine_is_set_aside_only_if_python_could_run_it():
     job = Started(submit())
     write(job.enter(), {"rng.pth": "7", "hook.pth": "import os", "site-packages/a.pth": "lib"})
     assert "written hook.pth, site-packages/a.pth on laptop" in job.end()
+    job.accept()
     assert read(Path()) == {"rng.pth": "7"}
 
 
@@ -351,17 +355,31 @@ def test_a_pth_file_from_another_machine_is_set_aside_only_if_python_could_run_i
         (lambda data, starts: json.dumps([*range(9999)]).encode(), False),
     ],
 )
-def test_checksums_and_offsets_of_a_file_with_replaced_paths_are_named(record, is_outdated):
+def test_a_file_with_checksums_or_offsets_keeps_its_paths(record, is_outdated):
     job = Started(submit())
     lines = [f"{job.folder}/{number}.wav\n".encode() for number in range(9)]
     starts = [number * len(lines[0]) for number in range(9)]
     (job.folder / "list.txt").write_bytes(data := b"".join(lines))
     (job.folder / "index").write_bytes(record(data, starts))
-    assert job.end().startswith("The checksums or byte offsets in index are no") == is_outdated
+    assert not job.end()
+    assert (Path("list.txt").read_bytes() == data) == is_outdated
+
+
+def test_paths_that_were_kept_for_a_checksum_work_after_cleaning_or_send_the_job_home():
+    for is_away in (True, False):
+        job = Started(submit())
+        folder = job.enter() if is_away else job.folder
+        text = f"{folder}/a.wav"
+        sums = hashlib.md5(text.encode()).hexdigest()
+        write(folder, {"a.wav": "sound", "list.txt": text, "sums": sums})
+        job.end()
+        assert job.outcome == ("repeat" if is_away else "done")
+    HomeWorkspace(job.plan, job.home.run, job.home.kept).remove(keeps_links=False)
+    assert Path(Path("list.txt").read_text()).read_text() == "sound"
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "is_named"),
+    ("name", "text", "is_found"),
     [
         ("sums", "9f3c1e7a55d0b2c4  list.txt", True),
         ("sums", '{{\n "list.txt": {{\n  "crc32c": "yZRlqg=="\n }}\n}}', True),
@@ -374,13 +392,13 @@ def test_checksums_and_offsets_of_a_file_with_replaced_paths_are_named(record, i
         ("log", "{time} list.txt: loss 0.123456789, 12345678.5 bytes in runs/9f3c1e7a/a", False),
     ],
 )
-def test_a_checksum_of_any_kind_is_named_by_the_file_that_it_stands_with(name, text, is_named):
+def test_a_checksum_of_any_kind_is_found_by_the_file_that_it_stands_with(name, text, is_found):
     job = Started(submit())
     write(job.folder, {"list.txt": f"{job.folder}/a.wav"})
     found = (job.folder / "list.txt").stat()
     write(job.folder, {name: text.format(size=found.st_size, time=int(found.st_mtime))})
-    told = job.end()
-    assert f"checksums in {name} " in told if is_named else not told, told
+    assert not job.end()
+    assert (Path("list.txt").read_text() == f"{job.folder}/a.wav") == is_found
 
 
 @pytest.mark.parametrize("is_of_list", [True, False])
@@ -390,16 +408,15 @@ def test_a_checksum_that_a_job_computes_of_an_input_with_replaced_paths_is_named
     source = job.enter() / ("list.txt" if is_of_list else "train.py")
     write(source.parent, {"version": hashlib.sha256(source.read_bytes()).hexdigest()})
     told = job.end()
-    assert "offsets in version were wrong on laptop" in told if is_of_list else not told, told
+    assert "offsets in version do not fit" in told if is_of_list else not told, told
 
 
-def test_a_checksum_of_an_input_with_replaced_paths_is_named():
+def test_a_machine_refuses_an_input_whose_checksum_would_become_wrong():
     text = f"{Path.cwd()}/0.wav\n"
     write(Path.cwd(), {"list.txt": text, "sums.txt": hashlib.md5(text.encode()).hexdigest()})
     job = Started(submit(inputs=["."]))
-    job.enter()
-    job.report(outdated=job.remote.outdated)
-    assert "offsets in sums.txt were wrong on laptop" in job.end()
+    with pytest.raises(JobError, match=r"offsets in sums\.txt would not fit"):
+        job.enter()
 
 
 @pytest.mark.processes
@@ -424,15 +441,8 @@ def test_hard_links_arrive_as_links_and_a_lost_one_is_named(is_away):
     assert not os.path.samefile("1.pt", "copy.pt")
     later = Started(submit())
     write(later.folder, {"best.pt": "changed"})
-    assert "hard links 1.pt, best.pt are now separate" in later.end()
-
-
-@needs_posix
-@pytest.mark.parametrize("is_away", [True, False])
-def test_a_named_pipe_is_named(is_away):
-    job = Started(submit())
-    os.mkfifo((job.enter() if is_away else job.folder) / "feed")
-    assert "The named pipe feed was not delivered" in job.end()
+    assert "one of the hard links 1.pt, best.pt" in later.end()
+    assert later.outcome == "rejected"
 
 
 @needs_posix

@@ -72,7 +72,8 @@ def run(job, *words, has_filter=True, is_at_home=False):
         (state / "location.json").write_text(json.dumps(location))
         env = os.environ | {"COTERIE_VISIT": str(state)}
         subprocess.run([sys.executable, "-c", START, *words], cwd=folder, env=env, check=True)
-    job.report(**dict(observer.summary(())))
+    job.report(**dict(findings := observer.summary(())))
+    return findings
 
 
 def python(code):
@@ -255,17 +256,16 @@ def test_code_that_was_not_frozen_is_named_if_it_has_changed(is_edited):
     code = "import sys; sys.path.append('../common'); import net, train"
     run(job, *python(code), has_filter=False, is_at_home=True)
     told = job.end()
-    assert "net.py, which has changed since the submission" in told if is_edited else not told
+    assert "net.py that was saved after its submission" in told if is_edited else not told
 
 
 @pytest.mark.slow
 @pytest.mark.processes
 def test_without_the_filter_native_code_is_observed_or_named(tmp_path):
     code = f"import PIL.Image, torch; torch.save(1, {str(tmp_path / 'model.pt')!r})"
-    run(job := Started(submit()), *python(code), has_filter=False)
-    told = job.end()
-    assert "model.pt on laptop, outside its workspace" in told
-    assert "which files PIL has used" in told
+    findings = run(job := Started(submit()), *python(code), has_filter=False)
+    assert findings.left_outside == [str(tmp_path / "model.pt")]
+    assert "which files PIL has used" in job.end()
 
 
 @pytest.mark.parametrize(
@@ -377,7 +377,9 @@ def test_a_folder_with_more_reads_than_are_compared_is_named(
         shutil.copytree(data.rename(tmp_path / "other"), data)
     job.report(**dict(findings))
     told = job.end()
-    assert "only the first" in told if num_files > 100 and not is_shared else not told, told
+    assert (
+        "too many files to be compared" in told if num_files > 100 and not is_shared else not told
+    ), told
 
 
 @pytest.mark.processes
@@ -393,15 +395,15 @@ def test_work_that_a_service_does_for_the_job_is_named(name, has_filter):
         option = "-Sc" if has_filter else "-c"  # Without `site`, only the filter sees the call.
         run(job := Started(submit()), sys.executable, option, code, has_filter=has_filter)
     told = job.end()
-    assert f"service at {path}" in told if name == "docker.sock" else not told, told
+    assert f"which files {path} has used" in told if name == "docker.sock" else not told, told
 
 
 @pytest.mark.parametrize("has_digests", [True, False])
 @pytest.mark.parametrize("limit", ["MAX_CHECKED_FILES", "MAX_PREFIX_BYTES", "MAX_SEARCHED_BYTES"])
-def test_a_list_of_checksums_beyond_a_limit_is_named(monkeypatch, limit, has_digests):
+def test_a_list_of_checksums_beyond_a_limit_keeps_the_paths(monkeypatch, limit, has_digests):
     monkeypatch.setattr(stored_records, limit, 1000 if limit == "MAX_PREFIX_BYTES" else 0)
     job = Started(submit())
     line = f"{'a1' * 16}  a.wav\n" if has_digests else "loss 0.25\n"
     write(job.folder, {"list.txt": f"{job.folder}/a.wav", "sums": line * 1000})
-    told = job.end()
-    assert "checksums in sums" in told if has_digests else not told, told
+    assert not job.end()
+    assert (Path("list.txt").read_text() == f"{job.folder}/a.wav") == has_digests

@@ -113,7 +113,7 @@ def test_large_data_is_shared_with_the_workspace_and_is_no_output():
     assert (job.folder / "scans.h5").samefile("scans.h5")
     Path("scans.h5").write_text("edited in place")
     assert not job.home.changes()
-    assert "scans.h5 was too large to be copied, and was changed" in job.end()
+    assert not job.end()
     assert Path("scans.h5").stat().st_nlink == 1
 
 
@@ -126,11 +126,11 @@ def test_a_job_that_replaces_large_data_keeps_the_earlier_version():
     assert read(job.home.kept)[".replaced/scans.h5"] == LARGE
 
 
-def test_large_data_on_another_drive_is_copied_with_a_note(on_another_drive):
+def test_large_data_on_another_drive_is_copied(on_another_drive):
     write(Path(), files := {"scans.h5": LARGE})
     job = Started(submit())
     assert read(job.folder) == files
-    assert "Its workspace had a copy of scans.h5" in job.end()
+    assert not job.end()
 
 
 def test_large_data_that_can_be_neither_linked_nor_copied_stops_the_job(
@@ -142,17 +142,27 @@ def test_large_data_that_can_be_neither_linked_nor_copied_stops_the_job(
         Started(submit())
 
 
-def test_the_links_of_another_machine_arrive_as_junctions_or_get_a_note():
+def test_the_links_of_another_machine_arrive_as_junctions_or_fail_the_job():
     job = Started(submit())
     write(folder := job.enter(), {"step-2/model.pt": "weights"})
     os.symlink("step-2", folder / "latest")
     os.symlink("step-2/model.pt", folder / "best.pt")
-    assert "created the link best.pt on laptop. That link is missing" in job.end()
+    assert "Its link best.pt cannot be created here" in job.end()
+    assert job.outcome == "rejected"
+    job.accept()
     assert Path("latest").samefile("step-2")
     assert not os.path.lexists("best.pt")
 
 
-def test_a_file_above_the_project_is_not_copied_and_counts_as_missed():
+def test_a_file_above_the_project_has_a_hard_link_while_the_job_runs():
+    write(Path(), {"../rows.csv": "rows"})
+    job = Started(submit())
+    assert (job.folder / "../rows.csv").samefile("../rows.csv")
+    assert not job.end()
+    assert Path("../rows.csv").stat().st_nlink == 1
+
+
+def test_a_file_above_the_project_is_not_copied_and_counts_as_missed(on_another_drive):
     write(Path(), {"../passwords.txt": "secret", "../data/rows.csv": "rows"})
     job = Started(submit())
     assert (job.folder / "../data/rows.csv").read_text() == "rows"
@@ -172,7 +182,7 @@ def test_a_file_above_the_project_is_not_copied_and_counts_as_missed():
     ],
 )
 def test_a_job_that_cannot_be_observed_is_told_of_the_files_above_the_project(
-    program, has_developer_mode, is_named, monkeypatch, tmp_path
+    program, has_developer_mode, is_named, monkeypatch, tmp_path, on_another_drive
 ):
     monkeypatch.setattr(host, "os", SimpleNamespace(name="nt", path=os.path))
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -183,7 +193,7 @@ def test_a_job_that_cannot_be_observed_is_told_of_the_files_above_the_project(
     job.request(messages.ENTER, messages.Application(visit="v", own_token="token").encode())
     job.report(has_hidden_writes="child" in program)
     told = job.end()
-    assert "../rows.csv" in told and "Developer Mode" in told if is_named else not told, told
+    assert "../rows.csv" in told and "--input" in told if is_named else not told, told
     assert ".bash_history" not in told
 
 
@@ -231,7 +241,7 @@ def test_a_job_that_uses_a_backslash_on_linux_starts_again_on_windows(monkeypatc
     job.enter()
     monkeypatch.setattr(foreign_names, "is_valid_name", {"\\", ":"}.isdisjoint)
     job.report(absent=[job.name("hf:model")])
-    assert not job.host.must_restart
+    assert not job.home.state.is_void
     job.report(absent=[job.name(r"data\rows.csv")])
-    assert job.host.must_restart
+    assert job.home.state.is_void
     assert r"data\rows.csv on laptop, where a backslash" in job.home.state.obstacle

@@ -4,11 +4,10 @@ import os
 import shutil
 import subprocess
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from coterie.pool import freezing, job_process
+from coterie.pool import freezing
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.transport.fetch.files import block_hash
 from coterie.workspaces import messages, remote
@@ -54,7 +53,7 @@ def test_a_job_reads_what_an_earlier_job_has_written():
 
 def test_two_jobs_with_the_same_paths_keep_their_results_and_their_rows():
     write(Path(), {"model.pt": "the user's", "rows.csv": "name\n"})
-    jobs = {name: Started(submit()) for name in ("a", "bb")}
+    jobs = {name: Started(submit(inputs=["rows.csv"])) for name in ("a", "bb")}
     for name, job in jobs.items():
         write(job.folder, {"model.pt": name, "rows.csv": f"name\n{name}\n"})
     assert not jobs["a"].end()
@@ -80,7 +79,9 @@ def test_what_the_user_has_edited_meanwhile_is_neither_replaced_nor_deleted():
     write(Path(), edits := {"notes.txt": "edited", "plan.txt": "edited"})
     write(job.folder, {"notes.txt": "job"})
     (job.folder / "plan.txt").unlink()
-    assert "keeps another version of notes.txt" in job.end()
+    assert "notes.txt, which something other than a job has changed" in job.end()
+    assert job.outcome == "rejected"
+    job.accept()
     assert read(Path()) == edits
 
 
@@ -171,7 +172,7 @@ def test_declared_inputs_excuse_only_the_usual_variables_that_the_code_does_not_
     assert "read FOR_THIS_JOB, NAMED." in Started(submit(program="sh", inputs=["."])).enter({})
     passed = ["NAMED", "FOR_THIS_JOB=2"]
     assert Started(submit(program="sh", inputs=["."], env=passed)).enter({}).is_dir()
-    assert submit(inputs=["."]).plan.required_variables == ["FOR_THIS_JOB", "NAMED"]
+    assert "might read FOR_THIS_JOB. To send" in Started(submit(inputs=["."])).enter({})
 
 
 def test_consent_is_remembered_for_one_folder_until_it_is_replaced(monkeypatch):
@@ -212,17 +213,22 @@ def test_another_machine_adds_no_code_and_writes_nowhere_else():
     job = Started(submit())
     names = ["train.py", "numpy/__init__.py", ".git/config", "../other/a"]
     write(job.enter(), dict.fromkeys(names, "theirs") | {"out/train.py": "pass"})
-    assert "only in" in job.end()
+    assert "may not add code" in job.end()
+    job.accept()
     assert read(Path()) == {".git/config": "own", "out/train.py": "pass"}
     assert (Path("train.py").read_text(), Path("../other/a").read_text()) == ("pass", "own")
     assert read(job.home.kept)["numpy/__init__.py"] == "theirs"
 
 
-def test_a_file_that_two_machines_have_written_keeps_both_versions():
+@pytest.mark.parametrize("is_updated", [True, False])
+def test_a_file_that_two_machines_have_written_keeps_both_versions(is_updated):
     job = Started(submit())
     write(job.enter(), {"scores.db": "laptop"})
     write(job.folder, {"scores.db": "desk"})
-    assert "Several machines" in job.end()
+    job.report(updated=[job.name("scores.db")] * is_updated)
+    assert ("Several machines" in job.end()) == is_updated
+    if is_updated:
+        job.accept()
     assert read(job.home.kept) == {"scores.db": "laptop", ".other-machines/scores.db": "desk"}
 
 
@@ -234,7 +240,7 @@ def test_a_machine_does_not_replace_a_file_that_it_has_never_seen():
     status = messages.Status(visit="v", number=1, phase="left", is_writer=True)
     job.request(messages.STATUS, status.encode())
     job.host.finish(has_succeeded=True)
-    assert "written rows.csv on a machine that lacked" in job.end()
+    assert "changed rows.csv on a machine that lacked" in job.end()
     assert read(Path()) == {"rows.csv": "earlier\n"}
 
 
@@ -254,7 +260,8 @@ def test_a_job_sees_its_own_commit_moves_no_branch_and_sends_no_ignored_code():
     assert git("describe", "--always", "--dirty", cwd=job.folder) == first
     git("commit", "--allow-empty", "-m", "results", cwd=job.folder)
     assert read(job.enter()) == {"tool": "#!/bin/sh"}
-    assert "has written to .git" in job.end()
+    assert "reserved for Git" in job.end()
+    job.accept()
     assert git("describe", "--always", "--dirty") == second
 
 
@@ -273,12 +280,13 @@ def test_a_secret_that_looks_like_a_path_stays_out_of_the_queue(monkeypatch, tmp
     assert "TOKEN is a path" in frozen.plan.obstacle
 
 
-def test_an_unfinished_job_names_the_files_that_it_has_replaced():
+def test_an_unfinished_job_replaces_nothing():
     write(Path(), {"model.pth": "trained", "log.txt": "1\n"})
     job = Started(submit())
     write(job.folder, {"model.pth": "tra", "log.txt": "1\n2\n", "new.txt": "1"})
-    assert "It has replaced model.pth but has not finished" in job.end(is_done=False)
-    assert read(job.home.kept)[".replaced/model.pth"] == "trained"
+    assert "Its version of log.txt, model.pth is only in" in job.end(is_done=False)
+    assert read(Path()) == {"model.pth": "trained", "log.txt": "1\n", "new.txt": "1"}
+    assert read(job.home.kept)["model.pth"] == "tra"
 
 
 def test_the_hidden_outputs_of_an_earlier_job_keep_a_job_at_home_only_once_it_reads_them():
@@ -289,12 +297,5 @@ def test_the_hidden_outputs_of_an_earlier_job_keep_a_job_at_home_only_once_it_re
     job = Started(second, can_continue=False)
     assert read(job.enter()) == {}
     job.report(absent=[job.name(".cache/features")])
-    assert job.host.must_restart
+    assert job.home.state.is_void
     assert ".cache/features" in job.home.state.obstacle
-
-
-def test_the_note_on_files_that_a_run_has_set_aside_names_them():
-    entry = SimpleNamespace(submission=SimpleNamespace(run_path=Path("runs/a")))
-    assert not job_process._describe_set_aside(entry)
-    write(Path("runs/a/script-files/set-aside"), {"desk/log.txt": "1", "laptop/out/a.pt": "1"})
-    assert "A version of log.txt, out/a.pt was not" in job_process._describe_set_aside(entry)

@@ -1,7 +1,7 @@
-"""Opens the workspaces of releases 0.17 to 0.22.
+"""Opens the workspaces of releases 0.17 to 0.23.
 
-They recorded no permissions, and on Windows they quoted the drive in a file's name, as in
-`C%3A/project`. Such a job keeps its names, because they are also the names of the folders in its
+Until 0.22, they recorded no permissions, and on Windows they quoted the drive in a file's name, as
+in `C%3A/project`. Such a job keeps its names, because they are also the names of the folders in its
 workspace. Renaming those would break the absolute paths in its junctions and checkpoints.
 """
 
@@ -16,10 +16,25 @@ from urllib.parse import quote, unquote
 
 _QUOTED_DRIVE = re.compile(r"[A-Za-z]%3A(/|$)|%5C%5C")
 _MODE_INDEX = 5  # in the list that describes an entry
+# Release 0.23 has described these differences in notes. The others have kept their names.
+_RENAMED_KINDS = {
+    "newer_data": "newer",
+    "newer_code": "newer",
+    "service": "unobserved",
+    "unsent_variable": "variable",
+    "outdated": "outdated_input",
+    "unchecked": "outdated_input",
+}
 
 
 def migrate_state(state: dict[str, Any], workspace: Path) -> dict[str, Any]:
-    """Let a workspace's entries without recorded permissions count as having the present ones."""
+    """Rename the kinds of differences, and fill in the present permissions where none are known."""
+    differences: dict[str, dict[str, list[str]]] = {}
+    for kind, machines in state.get("differences", {}).items():
+        for machine, names in machines.items():
+            known = differences.setdefault(_RENAMED_KINDS.get(kind, kind), {})
+            known[machine] = [*known.get(machine, ()), *names]
+    state = state | {"differences": differences}
     if os.name == "nt":  # Windows has none.
         return state
     initial = dict(state.get("initial", {}))

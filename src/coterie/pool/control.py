@@ -1,4 +1,4 @@
-"""Finds, stops, cancels and resumes jobs, for the commands, the dashboard and the Python API."""
+"""Finds, stops, cancels, resumes and accepts jobs, for the commands, the dashboard and the API."""
 
 from __future__ import annotations
 
@@ -82,6 +82,39 @@ def resume(queue: Queue, entries: Sequence[Entry]) -> list[Entry]:
     if refusals:
         raise JobError("\n".join(refusals))
     return queue.existing(ids)
+
+
+def accept(queue: Queue, entries: Sequence[Entry]) -> list[Entry]:
+    """Deliver the files of jobs that have failed only because they differ from a direct run.
+
+    The jobs that have failed with them return to the queue.
+
+    Raises:
+        JobError: If none of the jobs has such a result.
+    """
+    from coterie.pool import hosting
+
+    accepted = []
+    for entry in entries:
+        with job_process.ending_lock(queue, entry):
+            state = hosting.home_of(entry).state
+            is_rejected = state.is_void and state.result and not state.result[0]
+            if not (is_rejected and queue.get(entry.id).state == "failed"):
+                continue
+            try:
+                verdict = hosting.deliver_files(queue, entry, is_accepted=True)
+            except OSError as error:
+                raise JobError(f"Cannot deliver the files of {entry.name}: {error}") from None
+            reason = f"Its result was accepted. {verdict.text}".strip()
+            queue.update(entry.id, {"state": "failed"}, state="done", reason=reason)
+            hosting.clean_up(queue, queue.get(entry.id))
+            accepted.append(entry)
+    if not accepted:
+        raise JobError(
+            f"{entries[0].name} has no result that waits to be accepted. If it has failed or was "
+            f"cancelled, run: coterie resume {entries[0].name}"
+        )
+    return resume(queue, accepted)
 
 
 def _retry(queue: Queue, entry: Entry) -> None:

@@ -238,16 +238,15 @@ def _with_variables(
     unusual: set[str] = set()
     if plan.is_script:
         unusual = unsent & consent.unusual_variables()
-    needed = required = unsent
+    needed = unsent
     if plan.inputs or not plan.is_script:
-        needed = required = {n for n in unsent if n in unusual or n in text or n in " ".join(words)}
+        needed = {n for n in unsent if n in unusual or n in text or n in " ".join(words)}
     if plan.is_python:  # Only the variables that its other programs read cannot be observed.
         others = _text_of(n for n in files if roles.CODE.search(n) and n[-3:] != ".py")
-        needed = {name for name in required if name in others}
+        needed = {name for name in needed if name in others}
     values = {"needed_variables": sorted(needed)}
     if plan.is_script:
         values["watched_variables"] = sorted(unsent)
-        values["required_variables"] = sorted(required)
         values["unusual_variables"] = sorted(unusual)
     return plan.model_copy(update=values)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import sys
 import threading
 import time
@@ -16,7 +17,9 @@ from coterie.config.hidden_secrets import hide_values, hide_values_in
 from coterie.errors import EXIT_FAILED, JobError
 from coterie.machine.host.lent_agents import follow_umask
 from coterie.machine.processes.child_process import EXIT_INTERRUPTED
-from coterie.machine.processes.signals import call_on_interrupt
+from coterie.machine.processes.signals import call_on_interrupt, send_signal
+from coterie.pool import repeats
+from coterie.pool.decision.run_watch import RunWatch
 from coterie.pool.queue import Entry, Queue
 from coterie.pool.queued_command import QueuedCommand
 from coterie.pool.sweeps.results import is_best_so_far
@@ -28,18 +31,19 @@ from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.key_files import TOKEN_FILE, read_key_files
 from coterie.transport.fetch.broker import FetchBroker
-from coterie.workspaces import notes, tree
-from coterie.workspaces.delivery import deliver, show_new_files, take_back
+from coterie.workspaces import tree
+from coterie.workspaces.delivery import deliver, set_aside, show_new_files, take_back
 from coterie.workspaces.home import Delivered, HomeWorkspace
 from coterie.workspaces.host import WorkspaceHost
 from coterie.workspaces.inside import Location
 from coterie.workspaces.offer import WorkspaceOffer
 from coterie.workspaces.overlay import installed_versions
+from coterie.workspaces.packages import other_versions
 from coterie.workspaces.plan import place_in
 from coterie.workspaces.session import REPEAT_S, job_variables, repeat_until
 from coterie.workspaces.snapshot import link_to_project, private_snapshot
+from coterie.workspaces.verdict import Verdict, decide, notes
 
-INCOMPLETE_FILE = "incomplete.json"  # in a job's folder, for the jobs after it
 CANCEL_S = 20.0  # in which a cancelled script must have begun to save
 BACKGROUND_STOPPED = (
     "Its script has ended, but the processes that it had left running were stopped. If they had "
@@ -74,16 +78,27 @@ def run_hosted(
         return home.state.result
     follow_umask()
     command = QueuedCommand(entry)
-    if plan.roots and not (home.state.initial and home.path.is_dir()):
+
+    def can_continue() -> bool:
+        return entry.submission.is_resumable or is_resumable(home.run)
+
+    if home.state.is_void:
+        repeats.discard_attempt(entry, home)
+    if plan.roots and (home.state.is_void or not (home.state.initial and home.path.is_dir())):
         create_workspace(home, entry)
+    else:
+        home.state.has_continued = is_resumable(home.run) or (
+            can_continue() and bool(home.changes())
+        )
     offer = WorkspaceOffer(home, plan.variables(), command.words)
     host = WorkspaceHost(
         home,
         offer,
         (keys / TOKEN_FILE).read_text("ascii"),
-        lambda: entry.submission.is_resumable or is_resumable(home.run),
+        can_continue,
         command.record,
-        lost=_lost_workspaces(queue, entry),
+        repeats.circumstances_of(queue, entry, home),
+        lambda device: _has_trained(queue, home, device),
     )
     if plan.roots:
         location = Location(path=home.path, roots=offer.common.roots)
@@ -115,6 +130,15 @@ def run_hosted(
         home.state.result = (exit_code, text)
         home.save()
     return exit_code, text
+
+
+def _has_trained(queue: Queue, home: HomeWorkspace, device: str) -> bool:
+    """Return whether a device's machine may have contributed to the job's run."""
+    watch = RunWatch(home.run)
+    watch.update()
+    pairings = {each["name"]: each["pairing_id"] for each in queue.devices()}
+    machines = {pairings.get(name) for name in watch.measured.join_s}
+    return not machines or None in machines or pairings.get(device) in {*machines, None}
 
 
 def _finish(queue: Queue, entry: Entry, host: WorkspaceHost, has_succeeded: bool) -> str:
@@ -167,16 +191,17 @@ def _checked(host: WorkspaceHost, exit_code: int, text: str, problem: str) -> Re
     """Fail a job whose outputs are incomplete, and requeue one that may have lacked an input."""
     home = host.home
     state = home.state
-    if host.failure:
-        return EXIT_FAILED, host.failure
-    if host.must_restart:
+    if state.is_void:
+        home.save()
         return EXIT_INTERRUPTED, ""
     if exit_code == EXIT_INTERRUPTED or not home.plan.is_script:
         return exit_code, text
     if exit_code:
         for each in host.last_writers():
             if host.may_have_lacked(each):
-                state.obstacle = f"It has failed on {each.name}, which may lack something. {text}"
+                reason = f"It has failed on {each.name}, which may lack something. {text}"
+                state.obstacle = state.obstacle or reason
+                state.is_void = decide(state.differences, host.circumstances).outcome == "repeat"
                 home.save()
                 return EXIT_INTERRUPTED, ""
         return exit_code, text
@@ -205,18 +230,22 @@ def _serving(host: WorkspaceHost, listen: str, folder: Path) -> Iterator[None]:
 
 @contextmanager
 def _watching(queue: Queue, entry: Entry, host: WorkspaceHost) -> Iterator[None]:
-    """Show the job's new files in the project, and end a cancelled script that does not stop."""
+    """Show the job's new files in the project, and end a script that must not go on."""
     home = host.home
     since_s = time.monotonic()
 
     def show() -> None:
-        if home.plan.roots and os.path.isdir(entry.submission.folder):
+        if home.plan.roots and os.path.isdir(entry.submission.folder) and not home.state.is_void:
             with host.lock:
                 show_new_files(home)
 
     def enforce() -> None:
         nonlocal since_s
         current = queue.get(entry.id)
+        if home.state.is_void and home.plan.kind == "script":
+            expected = {"run_id": entry.run_id, "is_stopping": False}
+            if queue.update(entry.id, expected, is_stopping=True):
+                send_signal(os.getpid(), signal.SIGTERM)
         if not (current.is_cancelled or current.is_held) or is_staging(home.run, 2 * REPEAT_S):
             since_s = time.monotonic()
         elif home.plan.is_script and time.monotonic() > since_s + CANCEL_S:
@@ -262,56 +291,45 @@ def _note_versions(host: WorkspaceHost) -> None:
     for visitor in host.visitors.values():
         if is_command and visitor.is_own:
             continue
-        versions = notes.other_versions(plan.packages, own, visitor.status.versions)
-        home.note_words("version", versions, visitor.name)
+        wanted = {name: own[name] for name in ("python", "torch") if name in own}
+        of_machine, of_job = other_versions(
+            wanted | plan.packages.required, visitor.status.versions
+        )
+        home.note_words("version", of_machine, visitor.name)
+        is_harmless = visitor.is_own or not plan.is_script  # A run compares its agents' libraries.
+        home.note_words("version" if is_harmless else "package", of_job, visitor.name)
     if home.state.differences:
         home.save()
 
 
-def _incomplete(queue: Queue, entry: Entry) -> dict[str, list[list[str]]]:
-    """Return the incomplete files and the lost workspaces of the jobs before one, by name."""
-    found = {}
-    for earlier in queue.existing(entry.submission.dependencies):
-        with suppress(OSError, ValueError):
-            path = queue.job_folder(earlier.id) / INCOMPLETE_FILE
-            found[earlier.name] = json.loads(path.read_bytes())
-    return found
-
-
-def _lost_workspaces(queue: Queue, entry: Entry) -> dict[str, str]:
-    """Return the name of the earlier job to which each lost workspace belonged."""
-    jobs = {}
-    for job, (_, workspaces) in _incomplete(queue, entry).items():
-        for workspace in workspaces:
-            jobs[workspace] = job
-    return jobs
-
-
-def deliver_files(queue: Queue, entry: Entry, is_done: bool) -> list[str]:
-    """Bring the files of a job that ends into the project, and return notes for the user.
+def deliver_files(queue: Queue, entry: Entry, is_accepted: bool = False) -> Verdict:
+    """Judge a job whose program has succeeded, and bring its files into the project if it is done.
 
     Call this before the queue records the job's end, so that the jobs after it find its files.
     Hold the job's `ending_lock` meanwhile, because two trials must not both count as the best.
-    `is_done` is False if the job has failed, or was cancelled or stopped early.
     """
     home = home_of(entry)
-    if entry.started_s:
-        for job, (names, _) in _incomplete(queue, entry).items():
-            home.note_words("after", names, job)
     if not home.state.initial:
-        return home.notes()
-    is_trial = bool(entry.submission.sweep)
-    if is_trial:  # Its score is read there.
+        return Verdict("done", notes(home.state.differences))
+    job = repeats.circumstances_of(queue, entry, home)
+    if job.is_trial:  # Its score is read there.
         home.keep(home.kept)
-    is_best = is_trial and is_done and is_best_so_far(queue, entry)
-    sentences = deliver(home, is_trial, is_best, is_done)
-    incomplete = [notes.incomplete_names(home.state.differences), home.state.lost]
-    folder = queue.job_folder(entry.id)
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / INCOMPLETE_FILE).write_text(json.dumps(incomplete), "ascii")
+    verdict = deliver(home, job, job.is_trial and is_best_so_far(queue, entry), is_accepted)
+    verdict = repeats.follow(queue, entry, home, verdict)
+    home.state.is_delivered = verdict.outcome != "repeat"
+    home.save()
+    return verdict
+
+
+def set_files_aside(entry: Entry) -> str:
+    """Keep the files of a job that has failed, or was cancelled or stopped, and say where."""
+    home = home_of(entry)
+    if not home.state.initial:
+        return ""
+    text = set_aside(home)
     home.state.is_delivered = True
     home.save()
-    return sentences
+    return "" if entry.submission.sweep else text
 
 
 def reopen(entry: Entry) -> None:
@@ -324,7 +342,9 @@ def reopen(entry: Entry) -> None:
     if home.state.result == (EXIT_FAILED, BACKGROUND_STOPPED):
         raise JobError(BACKGROUND_STOPPED)
     has_succeeded = home.state.result and not home.state.result[0]  # Only its delivery has failed.
-    if not home.state.initial:
+    if home.state.is_void:
+        repeats.reopen(entry, home)
+    elif not home.state.initial:
         shutil.rmtree(home.path, ignore_errors=True)  # It holds only links to the project.
     elif not has_succeeded:
         home.state.result = None
@@ -336,7 +356,7 @@ def clean_up(queue: Queue, entry: Entry) -> None:
     home = home_of(entry)
     if not entry.is_aborted:
         delete_secrets(queue, entry)
-    if not (entry.is_aborted and (home.changes() or is_resumable(home.run))):
+    if not (entry.is_aborted and (home.state.is_void or home.changes() or is_resumable(home.run))):
         home.remove()
 
 

@@ -39,11 +39,9 @@ from coterie.pool.time_limit import limiting_time
 from coterie.pool.versions import await_own_pool
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_lock import find_user
-from coterie.runs.folder.written_files import RECORDS_FOLDER, SET_ASIDE
-from coterie.runs.log.event_text import format_duration, printable
+from coterie.runs.log.event_text import format_duration
 from coterie.transport.control.admission import RUN_KEY_FILE
 from coterie.transport.control.key_files import TOKEN_FILE, write_key_files
-from coterie.transport.fetch.shared_folder import name_files
 from coterie.transport.pairing.assignments import WorkspaceAccess
 
 ARGUMENTS = ("coterie.cli", "queued-job")
@@ -212,7 +210,7 @@ def run(
             elif exit_code:
                 _fail(queue, entry, text)
             else:
-                _end(queue, entry, "done", f"{text} {_describe_set_aside(entry)}".strip())
+                _end(queue, entry, "done", text)
 
 
 def _end_overdue(queue: Queue, entry: Entry) -> None:
@@ -238,17 +236,6 @@ def _work(
     from coterie.pool.queued_run import train
 
     return train(entry, listen, keys, read_engine(keys))
-
-
-def _describe_set_aside(entry: Entry) -> str:
-    """Warn that the project may still hold the files of an earlier job, or return ""."""
-    folder = entry.submission.run_path / RECORDS_FOLDER / SET_ASIDE
-    files = (path for path in folder.glob("*/**/*") if not path.is_dir())
-    names = name_files({"/".join(path.relative_to(folder).parts[1:]) for path in files})
-    return names and printable(
-        f"A version of {names} was not written to the project, and is in {folder}. Compare the "
-        "versions, and copy what you need."
-    )
 
 
 def _serve_words(entry: Entry, listen: str, keys: Path) -> list[str]:
@@ -317,12 +304,22 @@ def _end_once(queue: Queue, entry: Entry, state: State, reason: str, was: State)
     from coterie.pool import hosting
 
     try:
-        notes = hosting.deliver_files(queue, entry, is_done=state == "done")
+        if state == "done":
+            verdict = hosting.deliver_files(queue, entry)
+            if verdict.outcome == "repeat":
+                changes = {"is_stopping": False, "waiting_since_s": time.time()}
+                queue.update(entry.id, expected, state="queued", reason=verdict.text, **changes)
+                return False
+            if verdict.outcome == "rejected":
+                state = "failed"
+            note = verdict.text
+        else:
+            note = hosting.set_files_aside(entry)
     except OSError as error:
         state = "failed"
-        notes = [f"Its files stay in {hosting.home_of(entry).path}: {error}"]
+        note = f"Its files stay in {hosting.home_of(entry).path}: {error}"
     first, newline, rest = reason.partition("\n")  # Screens show only the first line.
-    reason = hide_values(" ".join([first, *notes]).strip() + newline + rest)
+    reason = hide_values(f"{first} {note}".strip() + newline + rest)
     if has_ended := queue.update(
         entry.id, expected, state=state, reason=reason, ended_s=time.time()
     ):

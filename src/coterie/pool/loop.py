@@ -20,6 +20,7 @@ from coterie.pool.moves import Exits, Start, is_ready, next_job
 from coterie.pool.overview import full_disks
 from coterie.pool.port import Machine
 from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, forget_parsed, update_job
+from coterie.pool.rivals import find_rival, read_rivals
 from coterie.pool.running_jobs import RunningJobs
 from coterie.pool.sweeps.search import Sweeps
 from coterie.pool.versions import environment_problem
@@ -61,6 +62,7 @@ class PoolLoop:
         self._lock = threading.Lock()
         self._now_s = 0.0
         self._entries: dict[int, Entry] = {}
+        self._rivals: dict[int, list[str]] = {}
         self._starts: dict[int, Start] = {}
         self._decision = Decision({}, {})
         self._exits = defaultdict[int, dict[str, Exits]](dict)  # by job and device
@@ -251,6 +253,7 @@ class PoolLoop:
             self._store_reasons()
 
     def _demands(self) -> Iterator[Demand]:
+        self._rivals = read_rivals(self._queue, self._entries.values())
         is_replaced = len(self._starts) < len(self._entries) and upgrade.is_replaced()
         for entry in self._entries.values():
             start = self._starts.get(entry.id)
@@ -302,6 +305,8 @@ class PoolLoop:
             if awaited[0].is_held:
                 return f"It waits for a stopped job. Run: coterie resume {awaited[0].name}"
             return f"It waits until {awaited[0].name} has finished."
+        if rival := find_rival(entry, self._entries, self._rivals):
+            return f"It waits for {rival.name}, because both may write the same files."
         if not os.path.isdir(folder := entry.submission.folder):
             return f"Its folder {folder} is missing. Bring it back, or cancel the job."
         return " ".join(full_disks(self._queue, [entry]))

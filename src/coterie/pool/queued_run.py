@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,9 +15,10 @@ from coterie.launch.finetuning import show_logged_comparison
 from coterie.launch.start.choose_trainer import launch
 from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 from coterie.pool.queue import Entry
+from coterie.pool.repeats import set_run_aside
 from coterie.pool.run_claim import renew_claim
 from coterie.pool.submission import in_pool
-from coterie.runs.folder.find_run import EVENTS_FILE, reserve_folder
+from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.overview import delete_run, overview_of
 from coterie.runs.folder.run_folder import (
     finished_summary,
@@ -26,19 +26,13 @@ from coterie.runs.folder.run_folder import (
     prepare_folder,
     write_job_file,
 )
-from coterie.runs.folder.run_lock import check_unused
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log.event_log import StoredEvents, count_events
 from coterie.runs.recorder import RunRecorder
 from coterie.workspaces.plan import Plan, place_in
-from coterie.workspaces.tree import JOB_MARK, path_of
+from coterie.workspaces.tree import path_of
 
 POOL_KEYS = ("agents", "listen", "keys_folder", "share_data", "engine")
-
-DOUBTFUL_RESULT = re.compile(
-    r"a failure or a resume|may be incomplete, because|^A rank may have missed"
-    r"| was lost (at about|after it had saved)|not in the model's `state_dict`"
-)
 
 
 def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple[int, str]:
@@ -94,13 +88,7 @@ def _run_folder(entry: Entry) -> Path:
 
 
 def _verdict(job: Job, folder: Path) -> str:
-    """Return the conclusion with which a fine-tuning ends, or what a script may have lost."""
-    if job.script is not None:
-        warnings = []
-        for event in StoredEvents(folder / EVENTS_FILE):
-            if event["kind"] == "warning" and DOUBTFUL_RESULT.search(event["text"]):
-                warnings.append(event["text"])
-        return " ".join(dict.fromkeys(warnings))
+    """Return the conclusion with which a fine-tuning ends, or ""."""
     lines: list[str] = []
     if isinstance(job.task, LanguageModelSpec):
         show_logged_comparison(job, lambda _, more: lines.extend(more), folder)
@@ -116,11 +104,7 @@ def _prepare(entry: Entry) -> Path | None:
         if not _has_results(folder, entry.submission.is_script):
             delete_run(folder)
         elif entry.submission.plan.is_script:
-            check_unused(folder)  # Its log stays with the files of the interrupted attempt.
-            aside = reserve_folder(entry.submission.files_path, ".interrupted-run")
-            aside.rmdir()
-            (aside.parent / JOB_MARK).touch()
-            folder.rename(aside)
+            set_run_aside(entry)
         else:
             prepare_folder(folder)
     renew_claim(entry.submission)

@@ -40,10 +40,13 @@ class Consent(BaseModel, frozen=True):
         lists = earlier.model_dump().items()
         return self.model_copy(update={key: [*each, *getattr(self, key)] for key, each in lists})
 
+    def with_usual(self) -> Consent:
+        """Declare that no variable was set for this submission only."""
+        return self.model_copy(update={"usual": [*digests(self.environment).values()]})
+
     def remember(self) -> None:
         """Save the options outside the project, so that a cloned repository cannot give consent."""
-        stored = self.model_copy(update={"usual": [*digests(self.environment).values()]})
-        _write_private(_remembered_path(), stored.model_dump_json())
+        _write_private(_remembered_path(), self.with_usual().model_dump_json())
 
     def variables(self) -> dict[str, str]:
         """Return the variables that may be sent, or raise JobError if an option is invalid."""

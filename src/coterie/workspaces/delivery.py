@@ -2,28 +2,22 @@
 
 from __future__ import annotations
 
-import filecmp
 import os
 import shutil
 from contextlib import suppress
-from pathlib import Path
 
 from coterie.errors import JobError
-from coterie.transport.fetch.files import BLOCK_BYTES, link_or_copy
-from coterie.workspaces import folders, special_files, tree
+from coterie.transport.fetch.files import link_or_copy
+from coterie.workspaces import folders, outside, special_files, tree
+from coterie.workspaces.collisions import choose_step, has_same_content
 from coterie.workspaces.folders import Changes
-from coterie.workspaces.home import Delivered, HomeWorkspace, moved_name
-from coterie.workspaces.notes import MOVED_TO
+from coterie.workspaces.home import REPLACED, Delivered, HomeWorkspace, Ledger, moved_name
 from coterie.workspaces.plan import OUTSIDE, place_in
 from coterie.workspaces.snapshot import private_snapshot
 from coterie.workspaces.tree import Item, is_within, parents_of, path_of, stamp_at
+from coterie.workspaces.verdict import Circumstances, Verdict, decide, list_paths, notes
 
-REPLACED = ".replaced"
-NOTED_AT_END = (
-    *("taken", "not_delivered", "protected", "unseen", "shared", "broken_path"),
-    *("unfinished", "hard_link"),
-)
-Ledger = dict[str, Delivered]
+FOUND_AT_END = ("taken", "edited", "protected", "unseen", "shared", "contested", "hard_link")
 
 
 def show_new_files(home: HomeWorkspace) -> None:
@@ -42,70 +36,130 @@ def _show(home: HomeWorkspace, changes: Changes, taken: list[str], ledger: Ledge
         if item and item.kind != "folder":
             filled.update(parents_of(name))
     for name in sorted(ledger.keys() - shown.keys(), reverse=True):
-        if _is_own(home, name, ledger) and name not in home.state.initial:
+        if home.has_delivered(name, ledger) and name not in home.state.initial:
             tree.remove(path_of(name))
             del ledger[name]
     for name, item in shown.items():
         if item is None or (item.kind == "folder" and name not in filled):
             continue
         is_new = name not in home.state.initial and not stamp_at(path_of(name))
-        if (is_new or _is_own(home, name, ledger)) and not home.is_protected(name):
+        if (is_new or home.has_delivered(name, ledger)) and not home.is_protected(name):
             with suppress(OSError):  # The job has just renamed it.
                 _place(home, name, item, ledger)
 
 
-def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -> list[str]:
-    """Apply all changes of a job that has ended, and return what the user should know.
+def deliver(
+    home: HomeWorkspace, job: Circumstances, is_best: bool = False, is_accepted: bool = False
+) -> Verdict:
+    """Judge a job whose program has succeeded, and apply its changes if it is done.
 
-    Call this once the job's last files are in its workspace. Everything that the job has written
-    is first stored in `home.kept`. The files that it replaces or deletes are kept in the subfolder
-    `.replaced`, except for those of other trials, which have their own copies. No other job can
-    deliver to the project at the same time.
+    Call this once the job's last files are in its workspace. Unless the job is repeated, all that
+    it has written is stored in `home.kept`. The files that it replaces or deletes are kept in the
+    subfolder `.replaced`, except for those of other trials, which have their own copies. If it is
+    not done, the project gets none of its files. No other job can deliver at the same time.
 
     Args:
         home: The job's workspace.
-        is_trial: Whether the job is a trial of a sweep. A trial deletes nothing.
+        job: What the verdict depends on. A trial deletes nothing.
         is_best: Whether it is the best trial so far. Other trials replace no files.
-        is_done: Whether the job has succeeded. Otherwise it deletes nothing.
+        is_accepted: Whether the user wants its files whatever the verdict is.
     """
-    for kind in NOTED_AT_END:
-        home.state.differences.pop(kind, None)  # A job that was resumed ends a second time.
+    state = home.state
     with home.ledger() as ledger:
         changes = home.changes()
-        taken = folders.taken_folders(home, changes, ledger)
-        of_trials = [name for name in taken if is_trial and _is_of_sweep(home, name, ledger)]
-        for name in taken:
-            if name not in of_trials:
-                _give_up_name(home, name, is_done)
+        taken = sorted({*folders.taken_folders(home, changes, ledger), *state.moved})
+        of_trials = [name for name in taken if job.is_trial and _is_of_sweep(home, name, ledger)]
+        for name in {*taken} - {*of_trials}:
+            _give_up_name(home, name)
         entries = tree.scan(home.path)
-        home.note("pipe", special_files.pipes(home.path, entries))
+        groups = [*special_files.hard_links(entries), *state.hard_links]
         home.settle_paths(changes)
+        changes = home.changes()
+        if is_best:
+            taken = [name for name in taken if name not in of_trials]
+        due = {name: item for name, item in changes.items() if not is_within(name, taken)}
+        _find_differences(home, due, groups, ledger, job, is_best)
+        beyond = outside.resolve(home, ledger)
+        verdict = decide(state.differences, job)
+        if verdict.outcome != "done" and not is_accepted:
+            state.is_void = True
+            home.withdraw(ledger)
+            if verdict.outcome == "rejected":
+                home.keep(home.kept)
+            return verdict
         home.keep(home.kept)
         if is_best:
             _remove_other_trials(home, of_trials, ledger)
-            taken = [name for name in taken if name not in of_trials]
-        changes = home.changes()
         _show(home, changes, taken, ledger)
         _place_moved(home, changes, ledger)
-        due = {}
-        for name, item in changes.items():
-            is_deletion = item is None
-            if (is_done or not is_deletion) and not is_within(name, taken):
-                due[name] = item
-        _apply_all(home, due, ledger, is_trial, is_best)
-        groups = [*special_files.hard_links(entries), *home.state.hard_links]
+        _apply_all(home, due, ledger, job.is_trial, is_best)
         _restore_hard_links(home, groups, changes, ledger)
-        if not (is_done or is_trial):
-            home.note("unfinished", [name for name in due if _has_lost_content(home, name)])
-        if is_done:
-            _set_folder_modes(home, changes, due)
-    home.note_broken_paths(changes)
-    return home.notes()
+        _set_folder_modes(home, changes, due)
+        outside.place(home, beyond, ledger)
+    state.is_void = False
+    # The user has accepted these collisions, or they are those of a trial.
+    home.note_words("shared", state.differences.get("contested", {}).get("", ()))
+    for old, new in state.moved.items():
+        home.note_words("shared", [f"{home.plan.relative(old)} (now {home.plan.relative(new)})"])
+    return Verdict("done", notes(state.differences))
 
 
-def _is_own(home: HomeWorkspace, name: str, ledger: Ledger) -> bool:
-    """Return whether the project's version of an entry is one that this job has put there."""
-    return name in ledger and ledger[name].job == home.plan.id
+def _find_differences(
+    home: HomeWorkspace,
+    due: Changes,
+    linked: list[list[str]],
+    ledger: Ledger,
+    job: Circumstances,
+    is_best: bool,
+) -> None:
+    """Record how the project would differ from that of a direct run, without changing it."""
+    state = home.state
+    for kind in FOUND_AT_END:
+        state.differences.pop(kind, None)  # A job that was resumed or accepted ends a second time.
+    for name in state.moved:
+        home.note("unseen" if name in state.unseen_folders else "taken", [name])
+    collided = [*state.moved]
+    for name, item in due.items():
+        if job.is_trial and not _may_trial_write(name, item, is_best):
+            continue
+        if job.is_trial and _is_of_trials(home, name, ledger):
+            continue
+        if difference := choose_step(home, name, item, ledger).difference:
+            home.note(difference, [name])
+            collided.append(name)
+    writers = {each.job for name, each in ledger.items() if is_within(name, collided)}
+    state.rivals = sorted(writers - {home.plan.id})
+    changed = {name for name, item in due.items() if item}.difference(*linked)
+    for group in special_files.hard_links(state.project):
+        if changed.intersection(group):
+            home.note("hard_link", group)
+    # A later version that was written whole replaces an earlier one in a direct run too.
+    updated = {*map(home.plan.relative, state.updated)}
+    for name in {*state.differences.get("two_versions", {}).get("", ())} - updated:
+        home.forget("two_versions", "", name)
+    home.note_broken_paths(home.changes())
+
+
+def set_aside(home: HomeWorkspace) -> str:
+    """Keep the files of a job that has not finished, and say which the project did not get.
+
+    Any of them may be half-written, so the project gets only those that replace nothing.
+    """
+    home.state.differences.pop("taken", None)
+    with home.ledger() as ledger:
+        changes = home.changes()
+        taken = folders.taken_folders(home, changes, ledger)
+        home.note("taken", taken)
+        home.settle_paths(changes)
+        home.keep(home.kept)
+        changes = home.changes()
+        if home.state.is_void:
+            home.withdraw(ledger)
+        else:
+            _show(home, changes, taken, ledger)
+        files = (name for name, item in changes.items() if item and item.kind != "folder")
+        held = [home.plan.relative(name) for name in files if not home.has_delivered(name, ledger)]
+    return f"Its version of {list_paths(held)} is only in {home.shown_kept}." if held else ""
 
 
 def _place_moved(home: HomeWorkspace, changes: Changes, ledger: Ledger) -> None:
@@ -129,10 +183,10 @@ def _set_folder_modes(home: HomeWorkspace, changes: Changes, due: Changes) -> No
 def _restore_hard_links(
     home: HomeWorkspace, groups: list[list[str]], changes: Changes, ledger: Ledger
 ) -> None:
-    """Link the delivered files that the job has linked, and note the links that are lost."""
+    """Link the delivered files that the job has linked, as far as the file system allows."""
     state = home.state
     places = {name: moved_name(name, state.moved) for name, item in changes.items() if item}
-    own = {name for name, place in places.items() if _is_own(home, place, ledger)}
+    own = {name for name, place in places.items() if home.has_delivered(place, ledger)}
     for group in groups:
         names = [name for name in group if name in own or name in state.project]
         names.sort(key=own.__contains__)
@@ -141,34 +195,13 @@ def _restore_hard_links(
             path = path_of(places[name])
             if special_files.link_copies(source, path):
                 ledger[places[name]] = ledger[places[name]]._replace(stamp=stamp_at(path))
-            else:
-                home.note("hard_link", [names[0], name])
-    changed = own.difference(state.merged, *groups)
-    for group in special_files.hard_links(state.project):
-        if changed.intersection(group):
-            home.note("hard_link", group)
 
 
-def _has_lost_content(home: HomeWorkspace, name: str) -> bool:
-    """Check whether the job has replaced a file of the project, other than by extending it."""
-    earlier = place_in(home.kept / REPLACED, home.plan.folder, name)
-    if not (earlier.is_file() and path_of(name).is_file()):
-        return False
-    with suppress(OSError), earlier.open("rb") as old, path_of(name).open("rb") as new:
-        while block := old.read(BLOCK_BYTES):
-            if new.read(len(block)) != block:
-                return True
-    return False
-
-
-def _give_up_name(home: HomeWorkspace, folder: str, is_done: bool) -> None:
-    """Choose another name for a folder. That of an unfinished job stays in its `.files` folder."""
-    if not is_done:
-        home.note("taken", [folder])
-    elif folder not in home.state.moved:
-        new = folders.free_name(home, folder)
-        home.state.moved[folder] = new
-        home.note_words("moved", [MOVED_TO.join(map(home.plan.relative, (folder, new)))])
+def _give_up_name(home: HomeWorkspace, folder: str) -> None:
+    """Choose the name that a folder gets if the job is delivered although its own is taken."""
+    new = home.state.moved.get(folder)
+    if new is None or (home.state.is_void and os.path.lexists(path_of(new))):
+        home.state.moved[folder] = folders.free_name(home, folder)
         home.save()
 
 
@@ -188,27 +221,34 @@ def _remove_other_trials(home: HomeWorkspace, taken: list[str], ledger: Ledger) 
 def _apply_all(
     home: HomeWorkspace, changes: Changes, ledger: Ledger, is_trial: bool, is_best: bool
 ) -> None:
-    for name, before in home.state.project.items():
-        if _is_linked_file(home, name) and stamp_at(path_of(name)) != before.stamp:
-            home.note("changed", [name])
     # A renamed link stands for a large file, which must move before its name is reused.
     links = [name for name, item in changes.items() if item and item.kind == "link"]
     renamed = {name for name in links if not is_trial and _follow_rename(home, name)}
     for name, item in changes.items():
-        if name in renamed:
+        if name in renamed or (is_trial and not _may_trial_write(name, item, is_best)):
             continue
-        if is_trial and stamp_at(path_of(name)) not in ("", Item("folder").stamp):
-            if not (item and is_best):  # Only the best trial replaces a file.
-                continue
-            note = _apply_best(home, name, item, ledger)
-        else:
-            note = _apply(home, name, item, ledger)
-        if note:
-            home.note(note, [name])
+        if is_trial and item and _is_of_trials(home, name, ledger):
+            _place(home, name, item, ledger)
+            continue
+        if is_trial and path_of(name).is_file() and name in home.state.project:
+            # Later trials start with the project's version too.
+            link_or_copy(path_of(name), private_snapshot(home.plan) / OUTSIDE / name)
+        _apply(home, name, item, ledger)
+
+
+def _may_trial_write(name: str, item: Item | None, is_best: bool) -> bool:
+    """Only the best trial replaces a file."""
+    return stamp_at(path_of(name)) in ("", Item("folder").stamp) or bool(item and is_best)
+
+
+def _is_of_trials(home: HomeWorkspace, name: str, ledger: Ledger) -> bool:
+    """Return whether the project's version of an entry is from a trial of this job's sweep."""
+    is_of_sweep = name in ledger and ledger[name].snapshot == home.plan.snapshot
+    return is_of_sweep and name not in home.state.unseen
 
 
 def take_back(home: HomeWorkspace, is_trial: bool) -> None:
-    """Undo what `deliver` did for an unfinished job, so that it does not read its own outputs."""
+    """Prepare an unfinished job to continue, so that it does not read its own outputs."""
     written = [name for name, item in home.changes().items() if item and item.kind != "folder"]
     taken = [*map(home.plan.name_at, home.state.differences.get("taken", {}).get("", ()))]
     with home.ledger() as ledger:
@@ -220,8 +260,8 @@ def take_back(home: HomeWorkspace, is_trial: bool) -> None:
             if stamp_at(path_of(name)) == before:
                 continue
             original = place_in(home.kept / REPLACED, home.plan.folder, name)
-            is_own = _is_own(home, name, ledger)
-            if not is_own and _has_same_content(home.path / name, path_of(name)):
+            is_own = home.has_delivered(name, ledger)
+            if not is_own and has_same_content(home.path / name, path_of(name)):
                 continue
             if not is_own or stamp_at(original) != before or name in home.state.merged:
                 raise JobError(
@@ -235,101 +275,42 @@ def take_back(home: HomeWorkspace, is_trial: bool) -> None:
         for name, original in originals.items():
             shutil.move(original, path_of(name))
             del ledger[name]
-    for name in written:
+    drop_kept_copies(home)
+
+
+def drop_kept_copies(home: HomeWorkspace) -> None:
+    """Remove the copies of the workspace's files from `home.kept`, before the job starts again."""
+    for name, item in home.changes().items():
         kept = place_in(home.kept, home.plan.folder, name)
-        if stamp_at(kept) == stamp_at(home.path / name):
+        if item and item.kind != "folder" and stamp_at(kept) == item.stamp:
             tree.remove(kept)
 
 
-def _apply_best(home: HomeWorkspace, name: str, item: Item, ledger: Ledger) -> str:
-    if (
-        name in ledger
-        and ledger[name].snapshot == home.plan.snapshot
-        and name not in home.state.unseen
-    ):
-        _place(home, name, item, ledger)
-        return ""
-    if path_of(name).is_file() and name in home.state.project:  # Later trials start with it too.
-        link_or_copy(path_of(name), private_snapshot(home.plan) / OUTSIDE / name)
-    return _apply(home, name, item, ledger)
-
-
-def _apply(home: HomeWorkspace, name: str, item: Item | None, ledger: Ledger) -> str:
-    """Apply one change, and return the kind of note that it needs, if any.
-
-    `item` is the job's version, or None if the job has deleted the entry.
-    """
+def _apply(home: HomeWorkspace, name: str, item: Item | None, ledger: Ledger) -> None:
+    """Apply one change. `item` is the job's version, or None if the job has deleted the entry."""
     path = path_of(name)
+    step = choose_step(home, name, item, ledger)
+    if step.action == "append" and item:
+        with path.open("ab") as file:
+            file.write((home.path / name).read_bytes()[step.start_bytes :])
+        home.state.merged.append(name)
+        home.save()
+        _record(home, name, item, ledger)
+    if step.action != "place":
+        return
     now = tree.item_at(path)
-    before = home.state.project.get(name)
-    is_unchanged = bool(now and before and now.stamp == before.stamp)
-    if home.is_protected(name):
-        return "protected"
-    if name in home.state.merged:  # Its delivery is being repeated.
-        return ""
-    if name in home.state.unseen:  # The job may have meant to extend it.
-        if item and name in home.state.appended:
-            note = _append(home, name, 0, ledger)
-            if note is not None:
-                return note
-        return "unseen"
-
-    # Make room for the job's version, unless the project's version has to stay.
-    is_own = _is_own(home, name, ledger)
     if now and now.kind == "folder":
-        is_folder = bool(item and item.kind == "folder")
-        if not is_folder and is_unchanged:
-            tree.remove(path)  # This removes only an empty folder.
+        tree.remove(path)  # This removes only an empty folder.
         if path.exists():
-            if item and not is_folder:
-                return "not_delivered"
-            return ""
-    elif now and not is_own:
-        if not is_unchanged:
-            note = _resolve_conflict(home, name, item, ledger)
-            if note is not None:
-                return note
+            return
+    elif now and not home.has_delivered(name, ledger):
         replaced = home.kept_path(name, home.kept / REPLACED)
         if item and item.kind == now.kind == "file":
             link_or_copy(path, replaced)  # On a full disk, the project keeps its version.
         else:
             shutil.move(path, replaced)
-
     if item:
         _place(home, name, item, ledger)
-    if now and not (is_own or is_unchanged):
-        return "shared"
-    return ""
-
-
-def _resolve_conflict(
-    home: HomeWorkspace, name: str, item: Item | None, ledger: Ledger
-) -> str | None:
-    """Handle a file that has changed both in the job's workspace and in the project.
-
-    Returns:
-        The kind of note if the project's file stays, which is "" if no note is needed. None means
-        that another job has written the file, and that this job's version may replace it.
-    """
-    if item is None:
-        return ""
-    is_from_other_job = name in ledger
-    if is_from_other_job:
-        before = home.state.project.get(name)
-        if before:
-            start_bytes = before.num_bytes
-        else:
-            start_bytes = home.state.shown_bytes.get(name, 0)
-        is_log = bool(before and start_bytes) or name in home.state.appended
-        if is_log:
-            note = _append(home, name, start_bytes, ledger)
-            if note is not None:
-                return note
-    if _has_same_content(home.path / name, path_of(name)):
-        return ""
-    if not is_from_other_job:
-        return "not_delivered"
-    return None
 
 
 def _place(home: HomeWorkspace, name: str, item: Item, ledger: Ledger) -> None:
@@ -349,48 +330,6 @@ def _place(home: HomeWorkspace, name: str, item: Item, ledger: Ledger) -> None:
 
 def _record(home: HomeWorkspace, name: str, item: Item, ledger: Ledger) -> None:
     ledger[name] = Delivered(stamp_at(path_of(name)), item.stamp, home.plan.id, home.plan.snapshot)
-
-
-def _has_same_content(source: Path, target: Path) -> bool:
-    if tree.is_link(source) or tree.is_link(target):
-        are_links = tree.is_link(source) and tree.is_link(target)
-        return are_links and source.readlink() == target.readlink()
-    return source.is_file() and target.is_file() and filecmp.cmp(source, target, shallow=False)
-
-
-def _append(home: HomeWorkspace, name: str, start_bytes: int, ledger: Ledger) -> str | None:
-    """Add a job's lines to the project's file, and return a kind of note, or None if it cannot."""
-    source = home.path / name
-    target = path_of(name)
-    for path in (source, target):
-        if not path.is_file() or path.is_symlink():
-            return None
-        if not start_bytes <= path.stat().st_size < tree.MAX_MERGED_BYTES:
-            return None
-    ours = source.read_bytes()
-    theirs = target.read_bytes()
-    start = ours[:start_bytes]
-    has_whole_lines = start[-1:] in (b"", b"\n") and theirs[-1:] in (b"", b"\n")
-    if not (theirs.startswith(start) and has_whole_lines):
-        return None
-    had_content = name in home.state.project and name not in home.state.unseen
-    if had_content and start_bytes in (len(ours), len(theirs)):  # One job has added nothing.
-        return None
-    with target.open("ab") as file:
-        file.write(ours[start_bytes:])
-    home.state.merged.append(name)
-    home.save()
-    item = tree.item_at(source)
-    if item:
-        _record(home, name, item, ledger)
-    first_line, _, rest = ours.partition(b"\n")
-    if not start_bytes and rest and theirs.startswith(first_line + b"\n"):
-        return "same_header"
-    return ""
-
-
-def _is_linked_file(home: HomeWorkspace, name: str) -> bool:
-    return home.state.project[name].kind == "file" and home.state.initial[name].kind == "link"
 
 
 def _follow_rename(home: HomeWorkspace, name: str) -> bool:

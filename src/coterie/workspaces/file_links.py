@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import stat
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
@@ -71,11 +72,18 @@ def remove_all(folder: Path) -> None:
         (folder / LINKS_FILE).unlink(missing_ok=True)
 
 
-def provide(workspace: Path, names: Collection[str]) -> list[str]:
+def is_setting(path: Path) -> bool:
+    """Check for a hidden file of the account or of Windows, which no job finds through `..`."""
+    with suppress(OSError):
+        if getattr(path.stat(), "st_file_attributes", 0) & stat.FILE_ATTRIBUTE_HIDDEN:
+            return True
+    return path.name.startswith(".") and path.parent == Path(os.path.expanduser("~"))
+
+
+def provide(workspace: Path, names: Collection[str]) -> None:
     """Give a workspace the project's files to which it cannot have symbolic links.
 
-    Returns:
-        The files that were copied, because a hard link cannot lead to another drive.
+    A hard link cannot lead to another drive, so the files there are copied.
 
     Raises:
         JobError: If those copies would take more than a quarter of the free space.
@@ -98,7 +106,6 @@ def provide(workspace: Path, names: Collection[str]) -> list[str]:
         )
     for name in copied:
         tree.copy(path_of(name), workspace / name)
-    return copied
 
 
 def _recorded(folder: Path) -> dict[str, HardLink]:

@@ -7,7 +7,8 @@ from contextlib import suppress
 
 from coterie.workspaces.messages import Status, is_valid_name
 
-LISTS_OF_NAMES = ("unsent", "absent", "listed", "appended")  # in a `Status` and its `Findings`
+# These are fields of a `Status` and of its `Findings`.
+LISTS_OF_NAMES = ("unsent", "absent", "listed", "appended", "updated")
 
 
 def decode_status(body: bytes) -> tuple[Status, set[str]]:

@@ -21,11 +21,13 @@ from coterie.runs.folder.find_run import OWN_FILES, reserve_folder
 from coterie.runs.folder.written_files import RECORDS_FOLDER, RUN_ENTRIES, key_of
 from coterie.transport.fetch.files import link_or_copy
 from coterie.workspaces import file_links, snapshot, tree
-from coterie.workspaces.notes import Differences, sentences
 from coterie.workspaces.plan import Plan, place_in
 from coterie.workspaces.stored_paths import Relocation, is_binary, mentions, path_in
 from coterie.workspaces.stored_records import StoredRecords
 from coterie.workspaces.tree import Item, Tree, is_within, parents_of, path_of, stamp_at
+from coterie.workspaces.verdict import Differences, Repair
+
+REPLACED = ".replaced"  # holds the project's earlier versions, among a job's kept files
 
 
 class Delivered(NamedTuple):
@@ -37,20 +39,34 @@ class Delivered(NamedTuple):
     snapshot: str  # which the trials of a sweep share
 
 
+Ledger = dict[str, Delivered]
+
+
+class Outside(NamedTuple):
+    """A file that another machine has sent from its home folder or its temporary folder."""
+
+    machine: str
+    shown: str  # its path, as the machine has reported it
+    top: str  # the path of that folder there
+
+
 class State(BaseModel):
     """The state of a workspace, which is stored from the job's first start until its end."""
 
     project: Tree = {}  # as the job has got it
     initial: Tree = {}  # the workspace before the job ran
-    notes: list[str] = []
     differences: Differences = {}
     outputs: list[str] = []  # the files in `project` that earlier jobs have written
     places: dict[str, str] = {}  # the other machines, by the paths of the workspace there
-    lost: list[str] = []  # the folder names of those workspaces that its files still refer to
     appended: list[str] = []  # the files to which it was seen only to append
+    updated: list[str] = []  # the files that it was seen to change without replacing them
+    outside: dict[str, Outside] = {}  # by their names among its kept files
+    at_home_since_ns: int = 0  # when it began on the pool's machine, if it has ended there
+    needs_links: bool = False  # because text files still have the paths of the workspace
     merged: list[str] = []  # the project's files in which its lines follow those of others
     shown_bytes: dict[str, int] = {}  # of the files that it has put into the project
     foreign_folders: list[str] = []  # of others in `initial`, which count as new if it writes there
+    unseen_folders: list[str] = []  # those of them that a machine has lacked, and created
     moved: dict[str, str] = {}  # the names in the project of the folders whose own were taken
     modes: dict[str, int] = {}  # of the folders that a machine has made read-only
     removed_links: list[str] = []
@@ -61,6 +77,11 @@ class State(BaseModel):
     result: tuple[int, str] | None = None  # the exit code and reason, once only delivery is left
     writer: str = ""  # the other machine, if any, whose last files have yet to arrive
     is_delivered: bool = False  # whether the job has ended, and its files are also kept elsewhere
+    has_continued: bool = False  # from the files of an earlier start
+    is_void: bool = False  # whether its files must neither reach the project nor be continued
+    tried: list[Repair] = []  # over all its attempts
+    repeated: str = ""  # why a whole attempt was discarded
+    rivals: list[str] = []  # the IDs of the plans of the jobs with whose files it has collided
 
 
 def earlier_outputs(plan: Plan) -> set[str]:
@@ -77,14 +98,14 @@ def _ledger_path(plan: Plan) -> Path:
     return Path(plan.store, f"project-{key_of(plan.roots[0])}.json")
 
 
-def _read_ledger(plan: Plan) -> dict[str, Delivered]:
+def _read_ledger(plan: Plan) -> Ledger:
     with suppress(FileNotFoundError, ValueError):
         stored = json.loads(_ledger_path(plan).read_bytes())
         return {name: Delivered(*each) for name, each in stored.items()}
     return {}
 
 
-def _unchanged(ledger: dict[str, Delivered]) -> dict[str, Delivered]:
+def _unchanged(ledger: Ledger) -> Ledger:
     return {name: each for name, each in ledger.items() if each.stamp == stamp_at(path_of(name))}
 
 
@@ -102,6 +123,10 @@ class HomeWorkspace:
         with suppress(FileNotFoundError):
             self.state = _read_state(self.path)
 
+    @property
+    def shown_kept(self) -> str:
+        return os.path.join(self.kept.parent.name, self.kept.name)
+
     def save(self) -> None:
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with atomic_write(self._state_path, is_durable=True) as partial:
@@ -117,10 +142,25 @@ class HomeWorkspace:
             known = self.state.differences.setdefault(kind, {})
             known[machine] = sorted(new.union(known.get(machine, ())))
 
-    def notes(self) -> list[str]:
-        """Return the sentences that say how the job has differed from a direct run."""
-        kept = os.path.join(self.kept.parent.name, self.kept.name)
-        return [*self.state.notes, *sentences(self.state.differences, kept)]
+    def forget(self, kind: str, machine: str, word: str = "") -> None:
+        """Strike a machine's differences of one kind, or only one of them."""
+        known = self.state.differences.get(kind, {})
+        known[machine] = [each for each in known.get(machine, ()) if word and each != word]
+        if not known[machine]:
+            del known[machine]
+        if not known:
+            self.state.differences.pop(kind, None)
+
+    def has_delivered(self, name: str, ledger: Ledger) -> bool:
+        """Return whether the project's version of an entry is one that this job has put there."""
+        return name in ledger and ledger[name].job == self.plan.id
+
+    def withdraw(self, ledger: Ledger) -> None:
+        """Remove the new files that the project has received from this job."""
+        for name in sorted(ledger, reverse=True):
+            if self.has_delivered(name, ledger):
+                tree.remove(path_of(name))
+                del ledger[name]
 
     def changes(self) -> dict[str, Item | None]:
         """Return what the job has written or deleted, by name. A deleted entry is None."""
@@ -143,7 +183,7 @@ class HomeWorkspace:
         return bool(OWN_FILES.fullmatch(first) or RUN_ENTRIES.fullmatch(first))
 
     @contextmanager
-    def ledger(self) -> Iterator[dict[str, Delivered]]:
+    def ledger(self) -> Iterator[Ledger]:
         """Lock the project against other jobs, and yield what jobs have put into it.
 
         The ledger leaves out every file that has changed since a job put it there, so a user's
@@ -176,15 +216,11 @@ class HomeWorkspace:
                 self.keep(reserve_folder(self.kept, ".interrupted"))
                 for records in ("written", "exchanged"):
                     shutil.rmtree(self.run / RECORDS_FOLDER / records, ignore_errors=True)
-            self.state = State(obstacle=self.state.obstacle)
-            if self.plan.warning:
-                self.state.notes = [self.plan.warning]
+            lasting = self.state.model_dump(include={"obstacle", "tried", "repeated"})
+            self.state = State(**lasting)
             with self.ledger() as ledger:
                 self.save()
-                for name in sorted(ledger, reverse=True):
-                    if ledger[name].job == self.plan.id:
-                        tree.remove(path_of(name))
-                        del ledger[name]
+                self.withdraw(ledger)
                 file_links.refresh(path_of(self.plan.snapshot))
                 file_links.remove_all(self.path)
                 for name, item in reversed(tree.scan(self.path).items()):
@@ -203,7 +239,7 @@ class HomeWorkspace:
                 "COTERIE_WORKSPACES to a folder on another disk."
             ) from None
 
-    def _choose_files(self, ledger: dict[str, Delivered]) -> dict[str, Path]:
+    def _choose_files(self, ledger: Ledger) -> dict[str, Path]:
         """List the project as the job gets it, and return the sources of the frozen files."""
         plan = self.plan
         project = tree.scan_project(plan.roots, plan.max_files, self._run_name)
@@ -218,7 +254,7 @@ class HomeWorkspace:
         project = {name: item for name, item in project.items() if name not in hidden}
         if plan.is_script:
             newer = {name for name, item in project.items() if item.mtime_ns > plan.frozen_ns}
-            self.note("newer_data", newer - outputs - frozen.keys())
+            self.note("newer", newer - outputs - frozen.keys())
         self.state.outputs = sorted(outputs & project.keys())
         writers = {ledger[name].job for name in outputs}
         running = {job for job in writers if self._is_running(job)}
@@ -272,13 +308,19 @@ class HomeWorkspace:
                     tree.link(source, path)
                 except tree.FileLinkError:
                     refused.append(name)
-        copied = file_links.provide(self.path, refused)
-        self.note("copied_data", [n for n in copied if self.state.project[n].kind != "tool"])
+        file_links.provide(self.path, refused)
         for folder in {"", *(each for root in plan.roots for each in parents_of(root))}:
             for source in path_of(folder).glob("*"):
                 with suppress(OSError):  # It is on the way to the project, or cannot be read.
                     if folder or os.name != "nt":  # On Windows, no folder lies above the drives.
-                        tree.link(source, self.path / folder / source.name)
+                        self._link_above(source, self.path / folder / source.name)
+
+    def _link_above(self, source: Path, path: Path) -> None:
+        try:
+            tree.link(source, path)
+        except tree.FileLinkError:
+            if not file_links.is_setting(source):
+                file_links.add(self.path, source, path)
 
     def adopt_paths(self) -> None:
         """Make the paths that the job has written on other machines lead into this workspace."""
@@ -305,13 +347,9 @@ class HomeWorkspace:
         self._relocate(Relocation(paths), list(names))
 
     def _relocate(self, relocation: Relocation, names: list[str]) -> None:
-        own = {self.path / name: name for name in names if not self._is_of_run(name)}
-        records = StoredRecords(own)
-        for name in names:
-            with suppress(PermissionError):  # The job has locked this file or its folder.
-                outdated = relocation.apply(self.path / name, records)
-                self.note("outdated", map(own.__getitem__, outdated))
-        self.note("unchecked", map(own.__getitem__, records.unchecked()))
+        records = StoredRecords(self.path / name for name in names if not self._is_of_run(name))
+        if relocation.apply([self.path / name for name in names], records):
+            self.state.needs_links = True
 
     def note_broken_paths(self, names: Iterable[str]) -> None:
         """Note the files that still refer to something that no longer exists."""
@@ -323,7 +361,6 @@ class HomeWorkspace:
                     folder_name = re.split(r"[/\\]", place)[-1]
                     if mentions(self.path / name, [folder_name]):
                         self.note("broken_path", [name], machine)
-                        state.lost = sorted({*state.lost, folder_name})
                 if mentions(self.path / name, removed):
                     self.note("removed_link", [name])
 
@@ -366,12 +403,12 @@ class HomeWorkspace:
     def remove(self, keeps_links: bool = True) -> None:
         """Delete the workspace. Absolute paths in the job's files then lead to the project.
 
-        The links that do this always stay if a binary file, which is not rewritten, may need them.
+        The links that do this always stay if a file that was not rewritten may need them.
         """
         mark = self.path.with_suffix(".linked")
         if mark.exists() and not self.state.initial:
             return
-        if any(is_binary(self.path / name) for name in self.changes()):
+        if self.state.needs_links or any(is_binary(self.path / name) for name in self.changes()):
             mark.touch()
         self._state_path.unlink(missing_ok=True)
         file_links.remove_all(self.path)

@@ -4,23 +4,25 @@ from __future__ import annotations
 
 import hmac
 import os
+import re
 import shutil
 import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from coterie.runs.folder.written_files import key_of
+from coterie.runs.folder.written_files import key_of, timestamp_ns
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.endpoint import FetchError
-from coterie.workspaces import messages, notes
+from coterie.workspaces import messages
 from coterie.workspaces.foreign_names import decode_status
-from coterie.workspaces.home import HomeWorkspace
+from coterie.workspaces.home import HomeWorkspace, Outside
 from coterie.workspaces.intake import Intake
 from coterie.workspaces.lacks import Lacks, nearest_unlinked_files, unlinked_files
 from coterie.workspaces.messages import Application, Findings, Status, WorkspaceChanges
 from coterie.workspaces.offer import WorkspaceOffer
-from coterie.workspaces.tree import Tree, is_within, item_at, scan, stamp_at
+from coterie.workspaces.tree import Tree, item_at, scan, stamp_at
+from coterie.workspaces.verdict import OF_INPUTS, Circumstances, Verdict, decide
 
 POLL_S = 0.05
 SILENCE_S = 10.0  # after which another machine may take over
@@ -57,12 +59,11 @@ class WorkspaceHost:
     own_token: str
     can_continue: Callable[[], bool]  # whether a new start would use the files of an earlier one
     on_status: Callable[[str, Status], object]
+    circumstances: Circumstances
+    has_trained: Callable[[str], bool] = lambda machine: True
     visitors: dict[str, Visitor] = field(default_factory=dict)
     lock: threading.Lock = field(default_factory=threading.Lock)  # for changes of the workspace
     is_closed: bool = False
-    lost: dict[str, str] = field(default_factory=dict)  # earlier jobs, by their lost workspaces
-    must_restart: bool = False  # because it needs something that only the user's machine has
-    failure: str = ""  # why the job can run nowhere
 
     def serve(self, broker: FetchBroker) -> None:
         self._intake = Intake(self.home)
@@ -90,7 +91,9 @@ class WorkspaceHost:
         if visitor.missing or visitor.status.exit_code in EXIT_CANNOT_EXECUTE:
             return True
         differences = self.home.state.differences
-        is_noted = any(visitor.name in differences.get(kind, ()) for kind in notes.LACKING)
+        is_noted = any(
+            visitor.name in differences.get(kind, ()) for kind in (*OF_INPUTS, "version")
+        )
         return is_noted or visitor.lacks.has_missed_software()
 
     def dismiss(self) -> None:
@@ -119,6 +122,8 @@ class WorkspaceHost:
                 state.unsent |= each.unsent
                 if each.writes_since_s and each.missing and plan.is_script:
                     self._record_unseen(each)
+            if writers and not max(writers, key=lambda each: each.writes_since_s).is_own:
+                state.at_home_since_ns = 0  # What it wrote here may be older than its last version.
             if writers or not is_final:  # Otherwise, an earlier process has seen the end.
                 state.writer = next((w.name for w in writers if not _has_sent_all(w)), "")
             self.home.save()
@@ -132,32 +137,57 @@ class WorkspaceHost:
         changes = {n: i for n, i in home.changes().items() if not (i and i.kind == "folder")}
         unseen = [n for n in changes if key_of(n) in visitor.missing and n not in replaced]
         home.state.unseen += unseen
-        if (unknown := {*unseen} - {*findings.appended}) and not home.plan.inputs:
-            text = notes.sentence("lacked", map(home.plan.relative, unknown), visitor.name)
-            self._send_home(text)
 
-    def _send_home(self, reason: str) -> None:
-        """Keep the job from other machines. A command that can start anew also leaves this one."""
-        self.home.state.obstacle = self.home.state.obstacle or reason
-        if self.home.plan.kind == "command" and not self.can_continue():
-            self.must_restart = True
+    def _judge_inputs(self, visitor: Visitor, status: Status) -> None:
+        """End a machine's work as soon as it would have to be repeated at home."""
+        home = self.home
+        if status.was_guarded:  # Its agent has ended before it could act on what it missed.
+            self._keep_at_home(self._verdict_on(visitor))
+            for kind in ("lacked", "variable"):
+                home.forget(kind, visitor.name)
+        verdict = self._verdict_on(visitor)
+        if verdict.outcome == "done" or not self.circumstances.may_go_home:
+            return
+        self._keep_at_home(verdict)
+        if home.plan.kind == "command":
+            is_lost = status.phase == "working"
+        else:
+            visitor.is_dismissed |= not self.is_closed
+            if status.phase != "left":
+                return
+            has_worked = bool(visitor.writes_since_s) or self.has_trained(visitor.name)
+            if not has_worked:
+                for kind in OF_INPUTS:
+                    home.forget(kind, visitor.name)
+            is_lost = has_worked and not self.is_closed
+        if is_lost and verdict.outcome == "repeat":
+            with self.lock:
+                home.state.is_void = True
+                home.save()
             self.dismiss()
+
+    def _verdict_on(self, visitor: Visitor) -> Verdict:
+        differences = {
+            kind: {visitor.name: names}
+            for kind in OF_INPUTS
+            if (names := self.home.state.differences.get(kind, {}).get(visitor.name))
+        }
+        return decide(differences, self.circumstances)
+
+    def _keep_at_home(self, verdict: Verdict) -> None:
+        self.home.state.obstacle = self.home.state.obstacle or verdict.text
 
     def _take_findings(self, visitor: Visitor, findings: Findings) -> None:
         """Note what the job has missed on a machine, or has left behind there."""
         home, plan, machine = self.home, self.home.plan, visitor.name
         home.state.appended += findings.appended
+        home.state.updated += findings.updated
         home.state.removed_links += findings.removed_links
         home.note_words("stray", findings.strays, machine)
-        for path in findings.absent_outside:
-            for job in (job for lost, job in self.lost.items() if lost in path.split("/")):
-                self.failure = self.failure or notes.sentence("lost", [path], job)
-                if plan.kind == "command":
-                    self.dismiss()
         if (lacks := visitor.lacks) is None:
             for path in findings.live_code if visitor.is_own else ():
                 if (item := item_at(os.path.expanduser(path))) and item.mtime_ns > plan.frozen_ns:
-                    home.note_words("newer_code", [path])
+                    home.note_words("newer", [path])
             if os.name == "nt":
                 home.note("unlinked", unlinked_files(home, findings))
                 if findings.has_hidden_writes:
@@ -166,15 +196,8 @@ class WorkspaceHost:
         lacks.absent_paths.update(findings.absent_outside)
         lacks.missing_modules.update(findings.missing_modules)
         home.state.hard_links += findings.hard_links
-        home.note("pipe", findings.pipes)
-        home.note_words("unobserved", findings.unobserved_packages, machine)
-        home.note("outdated_input", findings.outdated, machine)
-        home.note("unchecked", findings.unchecked)
-        home.note_words("uncompared", lacks.uncompared(findings), machine)
-        home.note_words("service", findings.services, machine)
-        home.note_words("left_outside", findings.left_outside, machine)
-        is_unobserved = findings.is_incomplete and plan.kind == "command" and not plan.is_python
-        if is_unobserved or findings.has_hidden_writes:
+        home.note_words("unobserved", [*findings.unobserved_packages, *findings.services], machine)
+        if findings.has_hidden_writes:
             home.note_words("unobserved", [home.run.name], machine)
         if findings.has_interrupted_call:
             home.note_words("interrupted", [home.run.name], machine)
@@ -182,29 +205,17 @@ class WorkspaceHost:
             home.note("git", [f"{plan.roots[0]}/.git"], machine)
         watched = {*plan.watched_variables}.intersection(findings.variables)
         home.note_words("variable", watched, machine)
-        if findings.may_read_variables:
-            home.note_words("unsent_variable", lacks.unusual_variables - watched, machine)
         files = lacks.files(findings)
         visitor.lacked |= files
         home.note("lacked", files, machine)
-        outside = [*lacks.outside(findings)]
-        home.note_words("lacked_outside", outside, machine)
-        # Declared inputs do not excuse the paths in earlier jobs' files, which work only at home.
-        ours = [*plan.roots, plan.name_of(plan.store)]
-        outputs = files & {*plan.outputs, *home.state.outputs}
-        declared = {name for name in outputs if is_within(name, plan.inputs)}
-        needed = {
-            "variable": watched.intersection(plan.required_variables),
-            "lacked": [*map(plan.relative, declared if plan.inputs else files)],
-            "lacked_outside": [
-                path
-                for path in outside
-                if not plan.inputs or is_within(plan.name_of(os.path.expanduser(path)), ours)
-            ],
-        }
-        for kind, names in needed.items():
-            if names:
-                self._send_home(notes.sentence(kind, names, machine))
+        home.note_words("lacked_outside", lacks.outside(findings), machine)
+        home.note_words("uncompared", lacks.uncompared(findings), machine)
+        home.note("outdated_input", findings.outdated, machine)
+        home.note_words("left_outside", lacks.left_outside(findings), machine)
+        for name, shown in findings.sent_outside.items():
+            if found := re.fullmatch(rf"{re.escape(messages.OUTSIDE_FOLDER)}/(home|tmp)/.+", name):
+                top = findings.top_folders.get(found[1], "")
+                home.state.outside[name] = Outside(machine, shown, top)
 
     def _await_reports(self) -> None:
         """Wait until each machine has said that it still works, has left, or is silent."""
@@ -228,9 +239,16 @@ class WorkspaceHost:
                     self.home.create()
             if is_own and not self.present():
                 self.home.adopt_paths()
+            if is_own:
+                self.home.state.at_home_since_ns = (
+                    self.home.state.at_home_since_ns or timestamp_ns()
+                )
             if is_own and os.name == "nt" and plan.kind == "command" and not plan.is_python:
                 self.home.note("unlinked_unobserved", nearest_unlinked_files(self.home))
-            admission = self.offer.for_home() if is_own else self.offer.for_other(machine)
+            if is_own:
+                admission = self.offer.for_home()
+            else:
+                admission = self.offer.for_other(machine, self.circumstances.may_go_home)
             if not admission.refusal:
                 status = Status(visit=machine.visit)
                 self.visitors[machine.visit] = Visitor(
@@ -245,8 +263,7 @@ class WorkspaceHost:
                     self.home.state.places |= {machine.place: agent} if machine.place else {}
                     self.home.state.writer = agent if plan.is_script else ""
                     self.home.save()
-        has_reads = admission.has_reads or bool(self.lost and plan.is_script)
-        return admission.model_copy(update={"is_first": is_first, "has_reads": has_reads}).encode()
+        return admission.model_copy(update={"is_first": is_first}).encode()
 
     def _on_status(self, agent: str, body: bytes) -> bytes:
         status, misread = decode_status(body)
@@ -259,10 +276,9 @@ class WorkspaceHost:
             visitor.unsent = {name: stamp_at(self.home.path / name) for name in status.unsent}
             if status.findings != Findings():
                 self._take_findings(visitor, status.findings)
-            if misread:
-                names = [*map(self.home.plan.relative, misread)]
-                self.home.note_words("backslash", names, visitor.name)
-                self._send_home(notes.sentence("backslash", names, visitor.name))
+            self.home.note("backslash", misread, visitor.name)
+            if visitor.lacks:
+                self._judge_inputs(visitor, status)
             self.on_status(visitor.name, status)
             visitor.status = status
         return messages.DISMISSED if visitor.is_dismissed else b""
@@ -278,6 +294,7 @@ class WorkspaceHost:
                 is_created = visitor.lacks and name not in visitor.lacks.received
                 if entry.kind == "folder" and is_created and name in state.project:
                     state.foreign_folders.append(name)
+                    state.unseen_folders.append(name)
             return " ".join(self._intake.take(offer.entries, visitor.known, agent)).encode()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from pathlib import Path
 
 from pydantic import BaseModel
@@ -17,6 +18,9 @@ from coterie.workspaces.startup import sitecustomize
 LOCATION_FILE = "location.json"
 REPORTING_FILE = "reporting"  # appears once the writes of all programs are observed
 EXIT_CANNOT_RUN = sitecustomize.EXIT_CANNOT_RUN
+NEEDS_INPUTS = (
+    "Coterie cannot see on this machine which files the job uses. Declare them with --input."
+)
 
 
 class Location(BaseModel, frozen=True):
@@ -28,6 +32,7 @@ class Location(BaseModel, frozen=True):
     is_script: bool = False
     watch_variables: dict[str, str] = {}  # with which the job's processes log what they do
     listener: str = ""  # the address at which the lender hears of their system calls
+    needs_filter: bool = False  # whether the job may not run unless they are reported
 
     @classmethod
     def current(cls) -> Location | None:
@@ -56,5 +61,8 @@ def observe_job(is_agent: bool) -> None:
     if report_writes(location.listener, sitecustomize.READS_VARIABLE in os.environ):
         os.environ[sitecustomize.FILTER_VARIABLE] = str(OWN_CALL_DESCRIPTOR)
         Path(os.environ[WORKSPACE_VARIABLE], REPORTING_FILE).touch()
+    elif location.needs_filter:
+        print(f"coterie: {NEEDS_INPUTS}", file=sys.__stderr__, flush=True)
+        os._exit(EXIT_CANNOT_RUN)
     if is_agent:
         sitecustomize.watch()

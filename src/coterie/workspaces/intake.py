@@ -14,7 +14,7 @@ from coterie.transport.fetch.shared_folder import is_code
 from coterie.transport.fetch.upload import IncomingFile
 from coterie.workspaces import roles, tree
 from coterie.workspaces.home import HomeWorkspace
-from coterie.workspaces.messages import Entry, entry_of
+from coterie.workspaces.messages import OUTSIDE_FOLDER, Entry, entry_of
 from coterie.workspaces.stored_paths import mentions
 from coterie.workspaces.tree import is_within
 
@@ -90,9 +90,16 @@ class Intake:
 
     def _apply(self, name: str, entry: Entry, content: Path, machine: str) -> None:
         home = self._home
+        if is_within(name, [OUTSIDE_FOLDER]):
+            if entry.kind in ("file", "folder") and not entry.target:
+                home.kept.mkdir(parents=True, exist_ok=True)
+                (home.kept / tree.JOB_MARK).touch()
+                entry.create(name, home.kept / name, content, shutil.move)
+            return
         path = home.path / name
         is_safe = self._is_safe(name, entry, content)
-        if entry.is_outer_link or (entry.kind == "link" and not is_safe):
+        # A link to a file of the machine arrives as a copy, which has the same content.
+        if (entry.is_outer_link and entry.kind != "file") or (entry.kind == "link" and not is_safe):
             home.note("broken_link", [name], machine)
         if entry.kind == "folder" and is_safe:
             home.state.modes.pop(name, None)

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-import stat
 from collections.abc import Iterator
-from contextlib import suppress
-from pathlib import Path
 
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.written_files import key_of, stamp_of
 from coterie.workspaces import roles
 from coterie.workspaces.arguments import OF_SYSTEM
+from coterie.workspaces.file_links import is_setting
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.interpreter import distributions, probe
 from coterie.workspaces.messages import Admission, Findings
@@ -34,7 +32,6 @@ class Lacks:
     def __init__(self, home: HomeWorkspace, admission: Admission) -> None:
         self._home = home
         same = {name for name in home.state.project if key_of(name) in admission.same}
-        self.unusual_variables = {*admission.watched}.intersection(home.plan.unusual_variables)
         self.received = {*admission.entries, *same, home.plan.folder}
         self.received |= {each for name in self.received for each in parents_of(name)}
         self._unsent: dict[str, list[str]] = {}  # by their folders
@@ -76,16 +73,23 @@ class Lacks:
             if not here or _is_same(findings, path, here):
                 continue
             is_ours = is_within(plan.name_of(here), [*plan.roots, plan.name_of(plan.store)])
-            if is_within(plan.name_of(here), runs) or _is_installed(here):
+            if is_within(plan.name_of(here), runs) or is_installed(here):
                 continue
             if is_ours or not _is_of_machine(path):
+                yield path
+
+    def left_outside(self, findings: Findings) -> Iterator[str]:
+        """Yield what the job has written outside its workspace, unless the machines share that."""
+        for path in findings.left_outside:
+            here = _path_at_home(path)
+            if not (here and _is_same(findings, path, here)):
                 yield path
 
     def uncompared(self, findings: Findings) -> Iterator[str]:
         """Yield the folders whose copy on the machine may differ in files that were not checked."""
         for path, identity in findings.sampled_folders.items():
             here = _path_at_home(path)
-            is_users = here and not (_is_of_machine(path) or _is_installed(here))
+            is_users = here and not (_is_of_machine(path) or is_installed(here))
             if is_users and identity != folder_identity(here):
                 yield path
 
@@ -115,7 +119,7 @@ def nearest_unlinked_files(home: HomeWorkspace) -> list[str]:
     """Return examples of the user's files above the project that the workspace at home lacks."""
     above = [each for root in home.plan.roots for each in parents_of(root)]
     names = unlinked_files(home, Findings.model_construct(listed=above))
-    own = [name for name in names if not _is_setting(path_of(name))]
+    own = [name for name in names if not is_setting(path_of(name))]
     return sorted(own, key=lambda name: (-name.count("/"), name))[:NUM_EXAMPLES]
 
 
@@ -124,14 +128,6 @@ def _is_same(findings: Findings, path: str, here: str) -> bool:
     if findings.stamps.get(path) != stamp_of(os.path.realpath(here)):
         return False
     return path not in findings.digests or findings.digests[path] == small_file_digest(here)
-
-
-def _is_setting(path: Path) -> bool:
-    """Check for a hidden file of the account or of Windows, which no job finds through `..`."""
-    with suppress(OSError):
-        if getattr(path.stat(), "st_file_attributes", 0) & stat.FILE_ATTRIBUTE_HIDDEN:
-            return True
-    return path.name.startswith(".") and path.parent == Path(os.path.expanduser("~"))
 
 
 def _is_of_machine(path: str) -> bool:
@@ -144,7 +140,7 @@ def users_path(path: str) -> str:
     """Return the local form of a reported path if the user's own files are there, or else ""."""
     here = _path_at_home(path)
     is_of_library = "/." in path or OF_LIBRARY.search(path)
-    if not here or _is_of_machine(path) or is_of_library or _is_installed(here):
+    if not here or _is_of_machine(path) or is_of_library or is_installed(here):
         return ""
     return here
 
@@ -166,7 +162,7 @@ def _is_of_tool(name: str) -> bool:
     return "/.git/" in name or bool(roles.OF_TOOL.search(name))
 
 
-def _is_installed(path: str) -> bool:
+def is_installed(path: str) -> bool:
     """Check for a path in a Python installation, of which each machine has its own."""
     folders = (path_of(each) for each in parents_of(name_of(path)))
     marks = ("pyvenv.cfg", "conda-meta", "bin/python3", "python.exe")

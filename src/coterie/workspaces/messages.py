@@ -30,6 +30,8 @@ STATUS = "workspace status"
 OFFERS = "workspace offers"
 UPLOADS = "workspace uploads"
 LACKS = "workspace lacks"
+# Under this name, a machine sends the files from its `home` folder and its `tmp` folder.
+OUTSIDE_FOLDER = ".outside-files"
 MAX_PROBLEM_LENGTH = 1000
 DISMISSED = b"dismissed"  # the response to a status after which the machine ends the job
 MIN_REMEMBERED_BYTES = 256 << 20
@@ -132,6 +134,8 @@ class Admission(Message, frozen=True):
     required: list[str] = []  # those of them without which the job must not go on
     is_guarded: bool = False  # whether an agent ends as soon as it looks for a missing file
     has_reads: bool = False  # whether the job may look for something that the machine lacks
+    needs_filter: bool = False  # because the user has not declared its inputs
+    needs_same_packages: bool = False
 
 
 class Findings(Message, frozen=True):
@@ -146,24 +150,23 @@ class Findings(Message, frozen=True):
     live_code: list[str] = []  # the Python files outside the workspace that it has run at home
     missing_modules: list[str] = []
     variables: list[str] = []
+    services: list[str] = []  # the sockets through which it may have started programs
+    sampled_folders: dict[str, str] = {}  # see `folder_identity`; only some reads were reported
+    unobserved_packages: list[str] = []  # whose native code may have used any file
+    has_hidden_writes: bool = False  # whether some programs may have written unobserved
+    has_interrupted_call: bool = False  # which was waiting for the filter
+    has_git_failed: bool = False
     # The other fields are known once it has ended.
+    updated: list[Name] = []  # in place, or by appending
     appended: list[Name] = []  # and not changed in any other way
     replaced: list[Name] = []  # whole, among the files that the machine lacked
     removed_links: list[Name] = []
     outdated: list[Name] = []  # see `RemoteWorkspace`
-    unchecked: list[Name] = []  # see `StoredRecords`
     left_outside: list[str] = []
-    services: list[str] = []  # the sockets through which it may have started programs
+    sent_outside: dict[Name, str] = {}  # the paths of those files, by their names in the workspace
+    top_folders: dict[str, str] = {}  # the paths of the machine's `home` and `tmp`
     strays: list[str] = []  # describes the `StrayProcesses`
-    sampled_folders: dict[str, str] = {}  # see `folder_identity`; only some reads were reported
     hard_links: list[list[Name]] = []  # the groups of names that share a file
-    pipes: list[Name] = []
-    unobserved_packages: list[str] = []  # whose native code may have used any file
-    is_incomplete: bool = False  # whether only the writes of Python code were observed
-    has_hidden_writes: bool = False  # whether some programs may have written unobserved
-    has_interrupted_call: bool = False  # which was waiting for the filter
-    has_git_failed: bool = False
-    may_read_variables: bool = False  # in a way that cannot be observed
 
 
 class Status(Message, frozen=True):
@@ -176,6 +179,7 @@ class Status(Message, frozen=True):
     unsent: list[Name] = []
     output: str = ""
     exit_code: int | None = None  # of a command that has ended by itself
+    was_guarded: bool = False  # whether its agent has ended instead of missing something
     problem: str = ""  # why its last files cannot be sent
     versions: dict[str, str] = {}
     findings: Findings = Findings()  # since the last report

@@ -85,6 +85,7 @@ class Observer:
         # The filter's new reads, as a kind of record, a path, and whether the process is Python.
         self._reads: set[tuple[str, str, bool]] = set()
         self._opened = defaultdict[str, set[str]](set)  # outside the workspace, by folder
+        self._num_reads = Counter[str]()  # by folder
         self._lock = threading.Lock()
         (folder / LOG_FILE).touch()
         self._began_ns = (folder / LOG_FILE).stat().st_mtime_ns - CLOCK_ERROR_NS
@@ -117,7 +118,7 @@ class Observer:
         """Record a read that the filter reports. The job waits meanwhile, so this must be fast."""
         if read == "connect":
             with self._lock:
-                self._seen[log.CONNECTED].add(path)
+                self._reads.add((log.CONNECTED, path, False))
             return
         if "-packages/" in path or "/__pycache__" in path or OF_SYSTEM.match(path):
             return
@@ -172,7 +173,7 @@ class Observer:
         code = new[log.EXECUTED] - self._seen[log.REPLACED] if self._is_at_home else set()
         # If both machines share the folder, what the job has created since is also at home.
         stamped = [*read, *filter(os.path.exists, new[log.ABSENT])]
-        return Findings(
+        findings = Findings(
             absent=self._names(new[log.ABSENT]),
             listed=self._names(new[log.LISTED]),
             absent_outside=self._outside(new[log.ABSENT]),
@@ -185,6 +186,19 @@ class Observer:
             missing_modules=sorted(filter(str.isidentifier, new[log.MISSING_MODULE])),
             variables=sorted(new[log.VARIABLE]),
         )
+        if self._is_at_home:
+            return findings.model_copy(update={"has_hidden_writes": bool(new[log.STARTED])})
+        values: dict[str, object] = {
+            "services": self._outside(filter(self._is_service, new[log.CONNECTED])),
+            "sampled_folders": self._sampled_folders(new[log.READ]),
+            "has_git_failed": self._has_git_failed(new[log.STARTED]),
+            "has_hidden_writes": self._has_hidden_writes,
+            "has_interrupted_call": self._has_interrupted_call,
+        }
+        if not self._has_filter:
+            values["has_hidden_writes"] = bool(new[log.STARTED])
+            values["unobserved_packages"] = sorted(new[log.NATIVE_PACKAGE] - OBSERVED_PACKAGES)
+        return findings.model_copy(update=values)
 
     def summary(self, missing: Collection[str]) -> Findings:
         """Return the last reads of a job that has ended, and the files that it has left behind."""
@@ -194,29 +208,41 @@ class Observer:
         appended = seen[log.APPENDED] - seen[log.REPLACED] - seen[log.WRITTEN]
         values: dict[str, object] = {
             "appended": self._names(appended),
+            "updated": self._names(seen[log.APPENDED] | seen[log.WRITTEN]),
             "removed_links": self._names(seen[log.REMOVED_LINK]),
         }
-        if self._is_at_home:
-            values["has_hidden_writes"] = bool(seen[log.STARTED])
-        else:
+        if not self._is_at_home:
             written = seen[log.APPENDED] | seen[log.REPLACED] | seen[log.WRITTEN]
-            is_incomplete = not (self._folder / REPORTING_FILE).exists()
-            if is_incomplete:
+            if not self._has_filter:
                 written |= self._files_in(seen[log.CREATED_FOLDER])
-                self._has_hidden_writes |= bool(seen[log.STARTED])
-                values["unobserved_packages"] = sorted(seen[log.NATIVE_PACKAGE] - OBSERVED_PACKAGES)
+            left = {n: p for p in self._left_outside(written) for n in self._outside([p])}
+            # The caches and settings of an account hold no results.
+            names = [name for name in sorted(left) if not OF_ACCOUNT.match(name)][:MAX_PATHS]
             values |= {
                 "replaced": [n for n in self._names(seen[log.REPLACED]) if key_of(n) in missing],
-                "left_outside": self._left_outside(written),
-                "services": self._outside(filter(self._is_service, seen[log.CONNECTED])),
-                "sampled_folders": self._sampled_folders(seen[log.READ]),
-                "has_git_failed": self._has_git_failed(seen[log.STARTED]),
-                "is_incomplete": is_incomplete,
-                "has_hidden_writes": self._has_hidden_writes,
-                "has_interrupted_call": self._has_interrupted_call,
-                "may_read_variables": bool(seen[log.UNOBSERVED]),
+                "left_outside": names,
+                "stamps": news.stamps | {name: stamp_of(left[name]) for name in names},
             }
         return news.model_copy(update=values)
+
+    def whole_files_outside(self) -> dict[str, str]:
+        """Return the files outside the workspace that hold only what the job has written.
+
+        The result maps their paths to those in reports. Call this once the job has ended.
+        """
+        with self._lock:
+            replaced = {*self._seen[log.REPLACED]}
+        with suppress(OSError):  # The last records may not have been reported yet.
+            records = map(os.fsdecode, (self._folder / LOG_FILE).read_bytes().split(b"\0"))
+            replaced |= {record[1:] for record in records if record[:1] == log.REPLACED}
+        files = [p for p in self._left_outside(replaced) if os.path.isfile(p)]
+        paths = {p: n for p in files if not os.path.islink(p) for n in self._outside([p])}
+        paths = {p: n for p, n in paths.items() if "/.cache/" in n or not OF_ACCOUNT.match(n)}
+        return paths if len(paths) < MAX_PATHS else {}
+
+    @property
+    def _has_filter(self) -> bool:
+        return (self._folder / REPORTING_FILE).exists()
 
     def _digests(self, read: Iterable[str]) -> dict[str, str]:
         """Return the digests of the small files outside the workspace, smallest first."""
@@ -235,12 +261,12 @@ class Observer:
 
     def _sampled_folders(self, read: Collection[str]) -> dict[str, str]:
         """Identify the folders in which the job has read more files than were reported."""
-        counts = Counter(map(os.path.dirname, read))
+        self._num_reads.update(map(os.path.dirname, read))
         examples = {os.path.dirname(path): path for path in read}
         return {
             name: folder_identity(folder)
-            for folder, count in counts.items()
-            if count > log.MAX_READS_IN_FOLDER and self._is_users(examples[folder])
+            for folder, example in examples.items()
+            if self._num_reads[folder] > log.MAX_READS_IN_FOLDER and self._is_users(example)
             for name in self._outside([folder])
         }
 
@@ -284,7 +310,7 @@ class Observer:
         outer = (Path(each) for each in folders if not Path(each).is_relative_to(self._workspace))
         return {str(p) for folder in outer for p in folder.glob("[!.]*") if os.path.isfile(p)}
 
-    def _left_outside(self, written: set[str]) -> list[str]:
+    def _left_outside(self, written: set[str]) -> set[str]:
         """Return the files outside the workspace that the job has changed and that still exist."""
         left = set()
         for path in (each for each in written if not OF_SYSTEM.match(each)):
@@ -298,7 +324,7 @@ class Observer:
                     is_changed = max(found.st_mtime_ns, found.st_ctime_ns) >= self._began_ns
                     if is_changed and (item := tree.item_at(real)) and item.kind != "tool":
                         left.add(real)
-        return self._outside(left)[:MAX_PATHS]
+        return left
 
     def _has_git_failed(self, started: Iterable[str]) -> bool:
         with suppress(OSError):

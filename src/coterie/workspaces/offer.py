@@ -71,7 +71,7 @@ class WorkspaceOffer:
         values["has_reads"] = os.name == "nt" and self._plan.is_script
         return self.common.model_copy(update=values | {"variables": json.dumps(self._variables)})
 
-    def for_other(self, machine: Application) -> Admission:
+    def for_other(self, machine: Application, may_go_home: bool) -> Admission:
         """Return the job's files and variables, or the reason why a machine does not get it."""
         plan = self._plan
         sent, withheld, needed = self.divide()
@@ -92,13 +92,18 @@ class WorkspaceOffer:
         passed = [*plan.passed, SECRETS_VARIABLE] if machine.accepts_code else []
         umask = self._variables.get(UMASK_VARIABLE)
         watched = self._differing(machine).intersection(plan.watched_variables)
+        # A job that cannot go home may finish, so that its user can accept the result.
+        is_strict = may_go_home or not plan.inputs
+        is_observed_without_filter = plan.kind == "command" and plan.is_python
         values = {
             "places": [str(self._home.path), *self._home.state.places] * plan.is_script,
-            "is_guarded": plan.kind == "task" or not plan.inputs,
+            "is_guarded": plan.kind == "task" or is_strict,
             "has_reads": plan.is_script,
             "umask": None if umask is None or os.name == "nt" else int(umask),
             "watched": sorted(watched),
-            "required": sorted(watched.intersection(plan.required_variables)),
+            "required": sorted(watched if is_strict else ()),
+            "needs_filter": plan.is_script and not (plan.inputs or is_observed_without_filter),
+            "needs_same_packages": plan.is_script and may_go_home,
             "entries": self._entries(names),
             "same": {*map(key_of, same)},
             "missing": [*map(key_of, missing)],
@@ -125,6 +130,11 @@ class WorkspaceOffer:
             return f"It might read {plan.shown(needed)}. {plan.how_to_send}"
         if names := name_files(differing.intersection(plan.needed_variables)):
             return f"It might read {names}. To send variables, name them with --env or --secret."
+        if names := name_files(differing.intersection(plan.unusual_variables)):
+            return (
+                f"Its libraries might read {names}. To send variables, name them with --env. If no "
+                "job of this project needs them, pass --remember once."
+            )
         if machine.accepts_code:
             return ""
         if plan.kind == "command":

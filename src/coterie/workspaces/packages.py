@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import sys
 import tomllib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
@@ -233,3 +233,29 @@ def dependencies(package: Installed, extras: str = "") -> Iterator[Requirement]:
                 settings = ({"extra": extra.strip()} for extra in extras.split(","))
                 if not found.marker or any(map(found.marker.evaluate, settings)):
                     yield found
+
+
+def other_versions(
+    wanted: Mapping[str, str], used: Mapping[str, str]
+) -> tuple[list[str], list[str]]:
+    """Describe how a machine's versions differ from those of the submission.
+
+    Returns:
+        The differences in Python and PyTorch, of which each machine has its own build, and those
+        in the packages that a machine could install.
+
+    >>> other_versions({"python": "3.11.2", "torch": "2.9", "numpy": "2.1"},
+    ...                {"python": "3.12.1", "torch": "2.9+cpu", "numpy": "1.26"})
+    (['python 3.12.1 instead of 3.11.2'], ['numpy 1.26 instead of 2.1'])
+    """
+
+    def release(name: str, version: str) -> list[str]:
+        return version.partition("+")[0].split(".")[: 2 if name == "python" else None]
+
+    of_machine: list[str] = []
+    of_job: list[str] = []
+    for name, version in wanted.items():
+        if name in used and version != "0" and release(name, used[name]) != release(name, version):
+            is_own = name in ("python", *TORCH_EXTENSIONS) or MACHINES_OWN.fullmatch(name)
+            (of_machine if is_own else of_job).append(f"{name} {used[name]} instead of {version}")
+    return of_machine, of_job

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterator, Mapping
+import tempfile
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -17,10 +18,18 @@ from coterie.errors import JobError
 from coterie.runs.folder.liveness import file_age_s
 from coterie.runs.folder.written_files import JOINED_FOLDER, WrittenFiles, key_of
 from coterie.transport.fetch.download import Block, Download, list_blocks
+from coterie.transport.fetch.files import link_or_copy
 from coterie.transport.fetch.shared_folder import is_code, is_hidden, name_files
 from coterie.transport.fetch.upload import Upload
 from coterie.workspaces import messages, roles, special_files, tree
-from coterie.workspaces.messages import Admission, Entry, Terms, WorkspaceChanges, entry_of
+from coterie.workspaces.messages import (
+    OUTSIDE_FOLDER,
+    Admission,
+    Entry,
+    Terms,
+    WorkspaceChanges,
+    entry_of,
+)
 from coterie.workspaces.stored_paths import Relocation, path_in
 from coterie.workspaces.stored_records import StoredRecords
 
@@ -53,8 +62,8 @@ class RemoteWorkspace:
         self._entries: tree.Tree = {}  # at the last scan
         self._earlier: Mapping[str, tree.Item | None] = {}
         self.unsent: list[str] = []
-        self.outdated: list[str] = []  # files with checksums or offsets of a relocated file
-        self._unchecked: list[str] = []
+        self._sent_outside: dict[str, str] = {}
+        self._own_paths: list[Path] = []  # of the machine's copies of the project's files
         self._initial: tree.Tree = {}
         self._relocated: list[Path] = []
 
@@ -79,6 +88,7 @@ class RemoteWorkspace:
             if key_of(name) in admission.same and not os.path.lexists(self.path / name):
                 is_small = source.is_file() and source.stat().st_size <= MAX_COPIED_BYTES
                 (tree.copy if is_small else tree.link)(source, self.path / name)
+                self._own_paths.append(source.resolve())
         if accepts_code and admission.places:
             self._relocate(admission)
         self._initial = tree.scan(self.path)
@@ -97,21 +107,25 @@ class RemoteWorkspace:
             if item.kind == "file" and "/.git/" not in name and not roles.CODE.search(name)
         }
         records = StoredRecords(names)
-        for file in names:
-            self.outdated += map(names.__getitem__, relocation.apply(file, records))
-        self._unchecked += map(names.__getitem__, records.unchecked())
+        if outdated := relocation.apply(names, records):
+            shown = name_files(names[file].removeprefix(f"{self._folder}/") for file in outdated)
+            raise JobError(
+                f"The checksums or byte offsets in {shown} would not fit the absolute paths on "
+                "this machine. Store relative paths."
+            )
         self._relocated = records.checked
 
-    def _find_new_records(self) -> None:
+    def _find_new_records(self) -> list[str]:
         """Find the checksums and offsets that the job has computed from its relocated inputs."""
         changes = tree.changes(self._initial, self._entries)
         names = {self.path / n: n for n, i in changes.items() if i and messages.is_valid_name(n)}
         records = StoredRecords(names)
+        found = []
         for file in self._relocated:
             with suppress(OSError):  # The job has deleted it.
                 if file not in names:  # Otherwise, it is checked when it is delivered.
-                    self.outdated += map(names.__getitem__, records.of(file))
-        self._unchecked += map(names.__getitem__, records.unchecked())
+                    found += records.of(file)
+        return [names[file] for file in (*found, *records.unchecked())]
 
     def send(self, visit: str, is_last: bool, has_succeeded: bool = False) -> None:
         """Send the changes. While the job runs, a file waits until it has stopped changing."""
@@ -127,28 +141,54 @@ class RemoteWorkspace:
         if not is_last and changes != self._earlier:  # Deletions wait for the newer files.
             due = {n: item for n, item in changes.items() if item and self._earlier.get(n) == item}
         self._earlier = changes
-        if not due:
+        self._transfer(visit, due)
+        self._sent = {name: item for name, item in {**self._sent, **due}.items() if item}
+        self.unsent = [name for name in self.unsent if name not in due]
+
+    def send_outside(self, visit: str, files: Mapping[str, str]) -> None:
+        """Send those of `Observer.whole_files_outside` that are in the home or temporary folder."""
+        tops = sorted(_top_folders().items(), key=lambda each: -len(each[1]))
+        sent = {}
+        names = set()
+        own = {*self._own_paths}
+        for path, shown in files.items():
+            if own.intersection([Path(path), *Path(path).parents]):  # It belongs in the project.
+                continue
+            inside = [(t, f) for t, f in tops if Path(path).is_relative_to(os.path.realpath(f))]
+            for top, folder in inside[:1]:
+                relative = Path(path).relative_to(os.path.realpath(folder))
+                name = f"{OUTSIDE_FOLDER}/{top}/{relative.as_posix()}"
+                if messages.is_valid_name(name):
+                    link_or_copy(Path(path), self.path / name)
+                    shutil.copystat(path, self.path / name)
+                    parents = zip(relative.parents[:-1], tree.parents_of(name), strict=False)
+                    for original, parent in parents:
+                        mode = os.stat(folder / original).st_mode & 0o777
+                        tree.set_mode(self.path / parent, mode | 0o700)
+                        names.add(parent)
+                    sent[name] = shown
+        self._transfer(visit, sorted({*names, *sent}))
+        self._sent_outside = sent
+
+    def _transfer(self, visit: str, names: Collection[str]) -> None:
+        if not names:
             return
-        entries = {name: entry_of(self.path, name) for name in due}
+        entries = {name: entry_of(self.path, name) for name in names}
         offer = WorkspaceChanges(visit=visit, entries=entries).encode()
         if blocks := self._offer(offer, entries):
             self._upload(blocks)
             if blocks := self._offer(offer, entries):
-                names = name_files(block.name.removeprefix(f"{self._folder}/") for block in blocks)
-                raise JobError(f"{names} changed or became unreadable during the transfer.")
-        self._sent = {name: item for name, item in {**self._sent, **due}.items() if item}
-        self.unsent = [name for name in self.unsent if name not in due]
+                shown = name_files(block.name.removeprefix(f"{self._folder}/") for block in blocks)
+                raise JobError(f"{shown} changed or became unreadable during the transfer.")
 
     def last_findings(self) -> dict[str, object]:
         """Return the fields of `Findings` for what the sent files do not show."""
         entries = {n: item for n, item in self._entries.items() if messages.is_valid_name(n)}
-        if self._relocated:
-            self._find_new_records()
         return {
-            "outdated": self.outdated,
-            "unchecked": self._unchecked,
+            "outdated": self._find_new_records() if self._relocated else [],
             "hard_links": special_files.hard_links(entries),
-            "pipes": special_files.pipes(self.path, entries),
+            "sent_outside": self._sent_outside,
+            "top_folders": _top_folders() if self._sent_outside else {},
         }
 
     def _sent_by_agent(self, folder: Path, has_succeeded: bool) -> Iterator[str]:
@@ -179,6 +219,10 @@ class RemoteWorkspace:
         upload = Upload(lambda block, data: self._request(messages.UPLOADS, data), self.path)
         for response in upload.responses(blocks):
             response.result()
+
+
+def _top_folders() -> dict[str, str]:
+    return {"home": os.path.expanduser("~"), "tmp": tempfile.gettempdir()}
 
 
 def _trim(cache: Path) -> None:

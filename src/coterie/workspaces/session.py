@@ -37,9 +37,10 @@ from coterie.runs.folder.written_files import (
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.workspaces import messages, overlay, roles
-from coterie.workspaces.inside import LOCATION_FILE, Location
+from coterie.workspaces.inside import EXIT_CANNOT_RUN, LOCATION_FILE, Location
 from coterie.workspaces.messages import Admission, Application, Status, Terms, content_digest
 from coterie.workspaces.observer import Observer
+from coterie.workspaces.packages import other_versions
 from coterie.workspaces.remote import RemoteWorkspace, own_copies
 from coterie.workspaces.tree import is_within, remove_workspace
 
@@ -117,9 +118,10 @@ class WorkspaceSession:
     def is_sending(self) -> bool:
         return self._remote is not None and not self.is_over
 
-    def end(self, has_succeeded: bool) -> None:
+    def end(self, exit_code: int) -> None:
         """Say that none of the job's processes runs here any longer."""
-        self._has_succeeded = has_succeeded
+        self._has_succeeded = not exit_code
+        self._update(was_guarded=exit_code == EXIT_CANNOT_RUN)
         self.is_leaving = True
         self._has_ended.set()
 
@@ -198,13 +200,18 @@ class WorkspaceSession:
     def _setup(
         self, terms: Terms, admission: Admission, python: str, path: Path, own: dict[str, str]
     ) -> Setup:
-        self._update(versions=overlay.installed_versions(python, admission.packages))
+        versions = overlay.installed_versions(python, admission.packages)
+        _, differing = other_versions(admission.packages.required, versions)
+        if differing and admission.needs_same_packages:
+            raise JobError(f"The machine has {', '.join(differing)}. Install your versions there.")
+        self._update(versions=versions)
         self._missing = {*admission.missing}
         location = Location(
             path=path,
             roots=admission.roots,
             missing=self._missing if admission.is_guarded else set(),
             is_script=terms.kind == "script",
+            needs_filter=admission.needs_filter,
         )
         variables = own | job_variables(admission, location, own.get("PYTHONPATH", ""))
         if terms.kind == "built-in":
@@ -270,9 +277,12 @@ class WorkspaceSession:
             self._update(exit_code=int((self.own_folder / EXIT_FILE).read_bytes()))
         if self._has_succeeded and self._is_writer:
             self._strays = self._find_strays()
-        if remote and self._is_writer:
+        if remote:
             try:
-                remote.send(self._status.visit, True, self._has_succeeded)
+                if self._is_writer:
+                    remote.send(self._status.visit, True, self._has_succeeded)
+                if self._observer and self._machine.accepts_code and self._kind != "task":
+                    remote.send_outside(self._status.visit, self._observer.whole_files_outside())
             except (CoterieError, OSError, ValueError) as error:
                 self._update(problem=f"They are in {remote.path} there. {quoted(error)}")
                 with suppress(OSError):  # `coterie pool remove` looks for this mark.

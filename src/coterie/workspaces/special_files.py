@@ -1,4 +1,4 @@
-"""Finds hard links and named pipes, which a copy of a job's files does not preserve."""
+"""Finds hard links, which a copy of a job's files does not preserve."""
 
 from __future__ import annotations
 
@@ -18,11 +18,6 @@ def hard_links(entries: Tree) -> list[list[str]]:
         if item.kind == "file" and item.inode:
             groups.setdefault(item, []).append(name)
     return [names for names in groups.values() if len(names) > 1]
-
-
-def pipes(workspace: Path, entries: Tree) -> list[str]:
-    """Return the names of the named pipes in a workspace."""
-    return [n for n, item in entries.items() if item.kind == "tool" and (workspace / n).is_fifo()]
 
 
 def link_copies(source: Path, copy: Path) -> bool:

@@ -39,24 +39,35 @@ class Relocation:
         )
         self._pattern = re.compile(b"(?<!%s)(?:%s)" % (NAME_CHARACTER, b"|".join(choices)))
 
-    def apply(self, path: Path, records: StoredRecords) -> list[Path]:
-        """Rewrite a file if it is text and has such a path. It keeps its time and permissions.
+    def apply(self, files: Collection[Path], records: StoredRecords) -> list[Path]:
+        """Rewrite the text files that have such a path. They keep their times and permissions.
 
-        Returns the files whose checksums or offsets of this file have become wrong.
+        Returns:
+            The files whose checksums or offsets might become wrong. If there are any, no file is
+            rewritten.
         """
+        due = [path for path in files if self._has_paths(path)]
         outdated: list[Path] = []
-        if not self._paths or path.is_symlink() or not path.is_file() or is_binary(path):
-            return outdated
-        with path.open("rb") as file:
-            if not _has_any(read_chunks(file), self._paths):
-                return outdated
-        with atomic_write(path) as partial:
-            if self._rewrite(path, partial):
-                outdated = records.of(path, rewritten=partial)
-                shutil.copystat(path, partial)
-            else:
+        for path in due:
+            with suppress(PermissionError), atomic_write(path) as partial:
+                if self._rewrite(path, partial):
+                    outdated += records.of(path, rewritten=partial)
                 partial.unlink()
+        outdated += records.unchecked()
+        for path in () if outdated else due:
+            with suppress(PermissionError), atomic_write(path) as partial:
+                if self._rewrite(path, partial):
+                    shutil.copystat(path, partial)
+                else:
+                    partial.unlink()
         return outdated
+
+    def _has_paths(self, path: Path) -> bool:
+        with suppress(PermissionError):  # The job has locked this file or its folder.
+            if self._paths and path.is_file() and not (path.is_symlink() or is_binary(path)):
+                with path.open("rb") as file:
+                    return _has_any(read_chunks(file), self._paths)
+        return False
 
     def _rewrite(self, source: Path, target: Path) -> bool:
         with source.open("rb") as file, target.open("wb") as rewritten:

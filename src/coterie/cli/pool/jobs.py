@@ -68,6 +68,20 @@ def clean(names: AnyJobs = None, as_json: AsJson = False) -> None:
         raise typer.Exit(EXIT_FAILED if names and kept else 0)
 
 
+@app.command(cls=Command)
+def accept(names: Jobs, as_json: AsJson = False) -> None:
+    """Accept the result of jobs that have failed because they may differ from a direct run.
+
+    Their files are delivered to the project, and the jobs after them return to the queue.
+    """
+    with command_output(as_json) as write_output:
+        from coterie.pool import control
+        from coterie.pool.queue import Queue
+
+        jobs = Queue()
+        _show(control.accept(jobs, find_jobs(jobs, names)), write_output)
+
+
 def wait(names: AnyJobs = None, as_json: AsJson = False) -> None:
     """Wait until queued jobs have ended.
 

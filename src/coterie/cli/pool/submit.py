@@ -351,8 +351,7 @@ def _request(
     _check_effects(words[0], options)
     if not Path(options.score_file).resolve().is_relative_to(Path.cwd()):
         raise JobError("All trials would share that score file. Write it within this folder.")
-    if not options.remember:
-        consent = consent.with_remembered()
+    consent = consent.with_usual() if options.remember else consent.with_remembered()
     variables = consent.variables()
     for name in consent.secrets:
         if variables[name] in " ".join(words):

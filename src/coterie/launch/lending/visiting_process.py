@@ -72,16 +72,18 @@ class VisitingProcess:
         if self._exit_code is None:
             self._exit_code = self._process.poll() if self._process else self._begin()
             if self._exit_code is not None:
+                if self._process:  # The log of a command is deleted when the session ends.
+                    self._error = self._process.last_words()
                 if self._awaited_file.exists() and not self._is_command:
                     with suppress(OSError):  # The script's run has ended, but not its work.
                         (session.own_folder / EXIT_FILE).write_text(str(EXIT_TERMINATED), "ascii")
                 session.users.remove(self)
                 if not session.users:
-                    session.end(has_succeeded=not self._exit_code)
+                    session.end(self._exit_code)
         return self._exit_code if session.is_over or session.users or self.is_leaving else None
 
     def last_words(self) -> str:
-        return self._process.last_words() if self._process else self._error
+        return self._error
 
     @property
     def _is_command(self) -> bool:

@@ -40,7 +40,6 @@ EXECUTED = "e"  # a file of Python code
 MISSING_MODULE = "n"
 NATIVE_PACKAGE = "c"
 REMOVED_LINK = "x"  # which stood for the first output folder of a resumed script
-UNOBSERVED = "u"  # The process may read variables in a way that leaves no record.
 UNWATCHED_EVENT = "coterie.unwatched"  # says whether Coterie itself makes the next calls
 FREQUENT_EVENTS = {"builtins.id", "object.__getattr__", "sys._getframe"}
 PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
@@ -113,8 +112,6 @@ class _Watcher:
                     self._watch_writers(sys.modules[name])
         if self._names:
             self._watch_variables()
-        if "torch" in sys.modules:  # An agent has loaded its native code already.
-            self._record(UNOBSERVED, "")
 
     def _record(self, kind: str, text: str) -> None:
         if (kind, text) in self._logged:
@@ -196,7 +193,6 @@ class _Watcher:
         elif event == "import" and args[1] and not self._is_standard(args[1]):
             # Only the event of a native module has a file.
             self._record(NATIVE_PACKAGE, args[0].partition(".")[0].lstrip("_"))
-            self._record(UNOBSERVED, "")
 
     def _is_standard(self, file: str) -> bool:
         return file.startswith(self._standard) and "-packages" not in file
@@ -242,7 +238,6 @@ class _Watcher:
     def _see_command(self, command: Any) -> None:
         arguments = [command] if isinstance(command, (str, bytes, os.PathLike)) else command
         text = " ".join(map(os.fsdecode, arguments))
-        self._record(UNOBSERVED, "")
         is_helper = " -m coterie." in text or PACKAGE_FOLDER in text
         if not is_helper:  # Coterie's processes are observed too, or use none of the job's files.
             self._record(STARTED, text.partition(" ")[0])
@@ -349,7 +344,6 @@ class _Watcher:
             return get(variables, key)
 
         def read_all(variables: Any) -> Iterator[Any]:
-            self._record(UNOBSERVED, "")
             keys = [*iterate(variables)]
             copied[:] = reversed(keys)
             return iter(keys)
