@@ -141,10 +141,10 @@ def test_renamed_and_relabelled_images_keep_their_side(tmp_path, size_bytes):
         path.write_bytes(random.Random(number).randbytes(size_bytes))
     with following(None):
         train, _ = split_images(
-            [LabelledImage(p, f"{n % 2}/{n}") for n, p in enumerate(paths)], 0.2
+            [LabelledImage(p, f"{n % 2}/{n}", f"{n % 2}") for n, p in enumerate(paths)], 0.2
         )
         _, test = split_images(
-            [LabelledImage(p, f"{n // 9}/x{n}") for n, p in enumerate(paths)], 0.2
+            [LabelledImage(p, f"{n // 9}/x{n}", f"{n // 9}") for n, p in enumerate(paths)], 0.2
         )
     assert len(test) == 8
     assert not {each.path for each in train} & {each.path for each in test}

@@ -110,17 +110,14 @@ def test_a_class_may_be_called_train():
 
 
 def test_whatever_is_skipped_or_doubtful_is_reported(capsys):
-    write_images("photos/seg_a")
-    write_images("photos/seg_b")
-    shutil.copy("photos/seg_a/no/0.png", "photos/seg_b/no/copy.png")
+    write_images("photos", ["seg_a", "seg_b"])
+    shutil.copy("photos/seg_a/0.png", "photos/seg_b/copy.png")
     task_keys()
-    warnings = capsys.readouterr().err
-    assert "all have the subfolders 007, no" in warnings
-    assert "is a copy of" in warnings
+    assert "is a copy of" in capsys.readouterr().err
 
     for name in ("empty", "__MACOSX", ".cache"):
         Path("photos", name).mkdir()
-    shutil.copy("photos/seg_a/no/1.png", "photos/loose.png")
+    shutil.copy("photos/seg_a/1.png", "photos/loose.png")
     Path("photos/seg_a/phone.heic").touch()
     pages = [Image.new("L", (2, 2), level) for level in (0, 9)]
     pages[0].save("photos/seg_a/stack.tif", save_all=True, append_images=pages[1:])
@@ -135,7 +132,6 @@ def test_whatever_is_skipped_or_doubtful_is_reported(capsys):
     [
         ({"photos": ["."]}, 2, "have no classes"),
         ({"photos": ["cat"]}, 2, "only one class, cat. Put"),
-        ({"photos/unzipped": ["a", "b"]}, 2, "name photos/unzipped"),
         ({"photos": ["train", "test"]}, 2, "photos/train has no subfolders"),
         ({"photos": ["a", "b"]}, 1, "none can be held out"),
         ({"photos/train": ["a", "b"], "photos/val": ["c"]}, 2, "'c' in the subfolders of"),

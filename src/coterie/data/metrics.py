@@ -6,10 +6,27 @@ Shape suffixes: S is the number of samples, and K the number of classes.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+
+UNEQUAL_RATIO = 3  # of the largest class to the smallest, from which accuracy hides the smallest
+
+
+def are_unequal(labels_S: Sequence[Any] | NDArray[Any]) -> bool:
+    """Check whether one class is so much rarer than another that accuracy would hide it."""
+    counts_K = np.unique(labels_S, return_counts=True)[1]
+    return bool(counts_K.max() >= UNEQUAL_RATIO * counts_K.min())
+
+
+def weakest_class(outputs_SK: NDArray[Any], labels_S: NDArray[Any]) -> tuple[int, float]:
+    """Return the class with the lowest recall among those in the labels, and that recall."""
+    counts_K = np.bincount(labels_S)
+    correct_K = np.bincount(labels_S, outputs_SK.argmax(axis=1) == labels_S)
+    recalls_K = np.where(counts_K > 0, correct_K / counts_K.clip(1), np.inf)
+    return int(recalls_K.argmin()), float(recalls_K.min())
 
 
 def accuracy(outputs_SK: NDArray[Any], labels_S: NDArray[Any]) -> float:

@@ -28,6 +28,7 @@ from coterie.runs.checkpoints.best_weights import BEST_FILE, BestScore, read_sco
 from coterie.runs.checkpoints.checkpoint import free_path
 from coterie.runs.log import events
 from coterie.runs.log.event_text import join_some
+from coterie.runs.log.shown_metrics import WEAKEST
 from coterie.runs.patience import Patience
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.verdict import BASE_MODEL, CONSTANT, UNTRAINED, BaselineScores
@@ -182,6 +183,7 @@ class Evaluation:
         weights = [*self._scored_on.values()]
         columns = zip(*((each.scores, *each.baseline) for each in receipts.values()), strict=True)
         metrics, low, high = (combine_scores(each, weights, self._is_robust) for each in columns)
+        metrics = {k: v for k, v in metrics.items() if k not in WEAKEST}  # They have no mean.
         if self._table:
             metrics.pop("auroc", None)  # Only simulated guests send it, and it cannot be pooled.
             loss = metrics.get(TEST_LOSS, math.nan)

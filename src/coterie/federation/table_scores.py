@@ -15,8 +15,10 @@ from torch import nn
 
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import TEST_LOSS
+from coterie.data.metrics import UNEQUAL_RATIO
 from coterie.federation.messages import Receipt, Refusal
 from coterie.machine.dependencies.torch_modules import eval_mode
+from coterie.runs.log.shown_metrics import WEAKEST
 from coterie.tasks.supervised import Supervised
 
 
@@ -47,7 +49,12 @@ def pooled_scores(
             "balanced_accuracy": 1 / len(shares_C),
             TEST_LOSS: float(-shares_C @ np.log(shares_C)),
         }
-        return {"balanced_accuracy": float(np.mean(correct_C / shares_C))}, constant
+        recalls_C = correct_C / shares_C
+        pooled = {"balanced_accuracy": float(recalls_C.mean())}
+        if shares_C.max() >= UNEQUAL_RATIO * shares_C.min():
+            weakest = np.flatnonzero(means_M[: len(spec.classes)])[recalls_C.argmin()]
+            pooled |= zip(WEAKEST, (float(weakest), float(recalls_C.min())), strict=True)
+        return pooled, constant
     variance = float(means_M[1] - means_M[0] ** 2)
 
     def scores(error: float) -> dict[str, float]:

@@ -55,6 +55,7 @@ from coterie.runs.log import events
 from coterie.runs.log.compaction import FORMAT_VERSION
 from coterie.runs.log.event_log import WARNING_PREFIX, BufferedEventLog, StoredEvents
 from coterie.runs.log.event_text import EventCallback
+from coterie.runs.log.shown_metrics import describe_weakest
 from coterie.runs.summary_history import UNREAD_KINDS, with_history
 from coterie.runs.verdict import compare_with_baselines
 
@@ -116,6 +117,7 @@ class RunRecorder:
         self.write_error = ""  # why the newest checkpoint could not be written
         self.save_cost_s = 0.0  # how long training paused for the last checkpoint
         self._last_written: Path | None = None
+        self._best_loss = math.inf
         self._best_value: float | None = None
         self._next_poll_s = -math.inf
         self.num_polls = 0  # It shows another thread that the run's loop is not stuck.
@@ -282,9 +284,12 @@ class RunRecorder:
         best = best_metric_of(self._job.best, self._job.task.scores)
         if self._best_value is None:
             self._best_value = known_value(self.folder, best)
+            stored = read_score(self.folder / BEST_FILE)
+            self._best_loss = stored.loss if stored else math.inf
         score = BestScore.of(metrics, best, num_steps, num_epochs)
-        if not score.beats(self._best_value):
+        if not score.beats(self._best_value, self._best_loss):
             return None
+        self._best_loss = score.loss
         self._best_value = score.value
         return score
 
@@ -395,6 +400,7 @@ class RunRecorder:
                 summary = with_history(summary, chain(stored, self.unwritten_events()))
             if is_ok and self._job and self._job.task:
                 summary.baseline = [*compare_with_baselines(self._job, self.folder, self.warn)]
+                summary = _with_weakest_class(summary, self._job, self.folder)
             weights = weights_summary(self._job, self.folder, saved) if self._job else {}
             path = str(saved) if saved else None
             results = self.log(
@@ -411,6 +417,14 @@ class RunRecorder:
         """Log an error, and end the run with it."""
         self.log(events.Error(text=_with_checkpoint(failure, self.newest_checkpoint())))
         return self.finish("", failure=failure)
+
+
+def _with_weakest_class(summary: events.Summary, job: Job, run: Path) -> events.Summary:
+    best = read_score(run / BEST_FILE)
+    classes = getattr(job.task, "classes", None) or ()
+    lines = describe_weakest(best.metrics if best else summary.metrics, classes)
+    notes = () if summary.notes is events.OPTIONAL else summary.notes
+    return replace(summary, notes=[*lines, *notes]) if lines else summary
 
 
 def unsaved_steps_warning(saved: Path | None, num_steps: int) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import itertools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,12 +16,15 @@ from typing import Any
 import numpy as np
 import torch
 import torch.nn.functional as F
-from torch import Tensor
+from torch import Tensor, nn
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.data.samples.held_out import note_left_out
-from coterie.data.samples.image_folder import class_numbers, list_labelled
+from coterie.data.samples.image_folder import class_numbers, sample_ranges
+from coterie.data.samples.image_groups import find_image_groups
+from coterie.data.samples.image_sets import list_known, list_training
 from coterie.data.samples.image_split import Sides, scored_images, split_by_names, split_images
+from coterie.data.samples.pixel_range import FULL_RANGE, require_contrast
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.machine.compute.host_copies import hand_over, stack_for, to_device
@@ -35,7 +38,9 @@ from coterie.tasks.inputs.resized_images import ResizedImages
 from coterie.tasks.inputs.resized_images import resize_image as resize_image
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
-from coterie.tasks.tabular import METRICS
+from coterie.tasks.tabular import METRICS, class_metrics
+
+NUM_CHECKED_IMAGES = 8
 
 
 def prepare_image(image: Any, spec: ImagesSpec) -> Tensor:
@@ -60,7 +65,8 @@ def processor_config(spec: ImagesSpec) -> dict[str, Any]:
         "size": {"height": height, "width": width},
         "resample": 3,  # bicubic
         "do_convert_rgb": channels == 3,
-        "on_white": True,  # Only Coterie reads this key.
+        "on_white": True,  # Only Coterie reads this key and the next.
+        **({"pixel_range": spec.pixel_range} if spec.pixel_range else {}),
         "image_mean": spec.mean * (channels // len(spec.mean)),
         "image_std": spec.std * (channels // len(spec.std)),
     }
@@ -155,6 +161,12 @@ class ImagesTask(Supervised):
     """Supervised learning on two `ImageSet`s."""
 
     reads_images = True
+    summary: Mapping[str, Any]  # what was found while the folders were read
+
+    def check_learning(self, model: nn.Module) -> list[str]:
+        """Refuse images that would lose their contrast, and say which ones stay together."""
+        require_contrast(self.summary["ranges"], FULL_RANGE)
+        return [*self.summary["lines"]]
 
     @property
     def examples_digest(self) -> str:
@@ -163,22 +175,25 @@ class ImagesTask(Supervised):
         return self.train.digest
 
 
-def _list_sides(spec: ImagesSpec, train_folder: Path, test_folder: Path) -> Sides:
-    images = list_labelled(train_folder)[0]
+def _list_sides(spec: ImagesSpec, train_folder: Path, test_folder: Path) -> tuple[Sides, list[str]]:
+    """Return the images of both sides, and lines about how they were chosen."""
+    images = list_training(spec, train_folder)[0]
     if spec.test:
-        test = list_labelled(test_folder)[0]
+        test = list_known(test_folder, spec.classes, spec)[0]
         is_scored = scored_images(images, test) | (not spec.splits_by_content)
         warn(test_folder, note_left_out(is_scored, "images"))
-        return images, [*itertools.compress(test, is_scored)]
-    if spec.splits_by_content:
-        return split_images(images, spec.holdout)
-    return split_by_names(images, spec.holdout, spec.split == "distinct")
+        return (images, [*itertools.compress(test, is_scored)]), []
+    if not spec.splits_by_content:
+        return split_by_names(images, spec.holdout, spec.split == "distinct"), []
+    groups = find_image_groups(images, spec.group_by)
+    lines = [groups.describe()] if groups and not spec.group_by else []
+    return split_images(images, spec.holdout, groups), lines
 
 
 def _read_folders(spec: ImagesSpec, root: str) -> LoadedData:
     train_folder = Path(root, spec.train)
     test_folder = Path(root, spec.test or spec.train)
-    train, test = _list_sides(spec, train_folder, test_folder)
+    (train, test), lines = _list_sides(spec, train_folder, test_folder)
     labels = class_numbers(train, spec.classes, train_folder)
     found = set(labels)
     if missing := [each for number, each in enumerate(spec.classes) if number not in found]:
@@ -186,12 +201,18 @@ def _read_folders(spec: ImagesSpec, root: str) -> LoadedData:
             f"{train_folder} has no images of {join_some(missing, ', ')}. Add them, or correct "
             "task.classes."
         )
-    names = "\n".join(image.name for image in train)
+    names = "\n".join(image.identity for image in train)
     digest = hashlib.sha256(names.encode(errors="replace")).hexdigest()
     sizes_bytes = np.array([image.path.stat().st_size for image in (*train, *test)], np.int64)
+    # A run of an earlier release resumes with the pixels that it has been trained on.
+    is_checked = spec.splits_by_content and not spec.pixel_range
     summary = {
         "labels": [labels, class_numbers(test, spec.classes, test_folder)],
         "digest": digest,
+        "lines": lines,
+        "ranges": [[*each] for each in sample_ranges(train, NUM_CHECKED_IMAGES)]
+        if is_checked
+        else [],
         "sizes_digest": hashlib.sha256(sizes_bytes.data).hexdigest(),  # reveals replaced files
     }
     return LoadedData([ResizedImages(train, spec), ResizedImages(test, spec)], summary)
@@ -201,14 +222,16 @@ def images_task(name: str, spec: ImagesSpec, root: str) -> ImagesTask:
     """Build the task that a job describes, or raise JobError if its folders do not fit it."""
     data = load_data(f"{spec.train} for {name}", functools.partial(_read_folders, spec, root))
     train, test = zip(data.datasets, data.summary["labels"], strict=True)
+    metrics = (*spec.scores, TRIVIAL_ACCURACY, *class_metrics(train[1]))
     task = ImagesTask(
         name,
         functools.partial(build_image_model, spec, root),
         ImageSet(*train, data.summary["digest"], spec, augments=True),
         ImageSet(*test, "", spec, augments=False),
         functools.partial(_cross_entropy, num_classes=len(spec.classes)),
-        metrics={metric: METRICS[metric] for metric in (*spec.scores, TRIVIAL_ACCURACY)},
+        metrics={metric: METRICS[metric] for metric in metrics},
     )
+    vars(task)["summary"] = data.summary
     return task.with_small_test_batches() if spec.pretrained else task
 
 

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from coterie.data import metrics
+from coterie.runs.log.shown_metrics import WEAKEST
 
 
 def network(
@@ -30,6 +35,21 @@ def accuracy(predictions: Tensor, targets: Tensor) -> float:
 def balanced_accuracy(predictions: Tensor, targets: Tensor) -> float:
     """Return the mean recall of the classes that occur in the targets."""
     return metrics.balanced_accuracy(predictions.double().numpy(), targets.numpy())
+
+
+def weakest_class(predictions: Tensor, targets: Tensor) -> float:
+    """Return the index of the class with the lowest recall."""
+    return metrics.weakest_class(predictions.double().numpy(), targets.numpy())[0]
+
+
+def weakest_recall(predictions: Tensor, targets: Tensor) -> float:
+    """Return the lowest recall of any class that occurs in the targets."""
+    return metrics.weakest_class(predictions.double().numpy(), targets.numpy())[1]
+
+
+def class_metrics(labels_S: Sequence[int] | NDArray[Any]) -> tuple[str, ...]:
+    """Return the further metrics that a classifier with these training labels reports."""
+    return WEAKEST if metrics.are_unequal(labels_S) else ()
 
 
 def auroc(predictions: Tensor, targets: Tensor) -> float:
@@ -62,6 +82,8 @@ METRICS = {
     for metric in (
         accuracy,
         balanced_accuracy,
+        weakest_class,
+        weakest_recall,
         auroc,
         r2,
         negative_rmse,

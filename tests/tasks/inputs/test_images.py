@@ -44,9 +44,9 @@ def decoded(tmp_path, monkeypatch):
     threads = []
     plain = resized_images.decode_image
 
-    def decode(content):
+    def decode(content, **options):
         threads.append(threading.current_thread().name)
-        return plain(content)
+        return plain(content, **options)
 
     monkeypatch.setattr(resized_images, "decode_image", decode)
     return threads

@@ -447,7 +447,7 @@ def _score_if_best(metrics: Mapping[str, float], wanted: WantedWeights | None) -
     if wanted is None:
         return None
     score = BestScore.of(metrics, wanted.best, wanted.num_steps, wanted.num_epochs)
-    if not score.beats(wanted.known_value):
+    if not score.beats(wanted.known_value, math.inf):  # The run folder decides a tie.
         return None
     return score
 

@@ -32,6 +32,7 @@ INHERITED_OPTIONS = (
     *("model", "ignore", "categorical", "objective"),
     *("missing", "date_order", "forecast"),
 )
+IMAGE_OPTIONS = ("label", "split_by_group")  # for a table that lies among the images
 
 
 class Objective(StrEnum):
@@ -186,7 +187,7 @@ class DataOptions:
                 f"--set task.encoding={self.encoding} instead."
             )
         for name in () if is_table else TABLE_OPTIONS:
-            if getattr(self, name):
+            if getattr(self, name) and not (name in IMAGE_OPTIONS and _has_images(path)):
                 raise JobError(
                     f"--{name.replace('_', '-')} applies only to tables, and {path} is not one. "
                     f"Remove it{pattern if path.is_dir() else ''}."
@@ -240,11 +241,11 @@ class DataOptions:
         `parent` is the `task` section of the run from which the job starts.
         """
         if data.is_image_folder():
-            from coterie.launch.jobs.image_job import image_job
+            from coterie.launch.jobs.image_job import image_job, reading_keys
 
-            return image_job(
-                data.path, self.model, root, Path(self.validation) if self.validation else None
-            )
+            validation = Path(self.validation) if self.validation else None
+            given = reading_keys(overrides, self.label, self.split_by_group)
+            return image_job(data.path, self.model, root, validation, given=given)
         from coterie.config.table_spec import TableSpec
         from coterie.data.features.table_fitting import SchemaOptions
         from coterie.data.series.fitting import ForecastOptions
@@ -276,6 +277,12 @@ class DataOptions:
         return table_job(
             data, root, self.label, self.ignore or (), is_classification, schema, held_out
         )
+
+
+def _has_images(path: Path) -> bool:
+    from coterie.data.samples.images import IMAGES, visible_files
+
+    return path.is_dir() and any(file.suffix.lower() in IMAGES for file in visible_files(path))
 
 
 def write_data_job(

@@ -14,7 +14,7 @@ from typing import Any, Literal
 from coterie.config.job import Job
 from coterie.coordinator.files.offer import RunOffer
 from coterie.data.files.sources import DataSource
-from coterie.data.samples.images import list_images
+from coterie.data.samples.images import IMAGES, LABEL_TABLES, list_images
 from coterie.data.samples.split_record import SPLIT_FILE
 from coterie.errors import CheckpointError, CoterieError
 from coterie.runs.checkpoints import checkpoint
@@ -209,4 +209,5 @@ class BackupProvider:
 
 
 def _images_below(folder: Path) -> dict[str, Path]:
-    return {f"images/{p.relative_to(folder).as_posix()}": p for p in list_images(folder)[0]}
+    paths = list_images(folder, (*IMAGES, *LABEL_TABLES))[0]
+    return {f"images/{path.relative_to(folder).as_posix()}": path for path in paths}

@@ -1,26 +1,35 @@
-"""Finds and checks labelled images that lie in one subfolder for each class."""
+"""Labels images by their folders, and checks that they can be decoded."""
 
 from __future__ import annotations
 
 import hashlib
 import io
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from typing import Any
 
+from coterie.config.images_spec import CLASS
 from coterie.config.installed import require_package
 from coterie.data.samples.datasets import class_number
-from coterie.data.samples.images import decode_image, list_images, list_subfolders, on_white
+from coterie.data.samples.folder_layout import CLASS_FOLDERS, read_path
+from coterie.data.samples.images import (
+    DEEP_MODES,
+    decode_image,
+    list_images,
+    list_subfolders,
+    on_white,
+    read_image_file,
+)
+from coterie.data.samples.pixel_range import MIN_GREY_LEVELS, Range, value_range
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
-LAYOUT = "Put the images of each class in a subfolder with the name of that class."
-TRAIN_NAMES = ("train", "training")
-VALIDATION_NAMES = ("val", "valid", "validation", "dev")
-TEST_NAMES = ("test", "testing")
-GREY_MODES = ("1", "L", "LA", "I;16", "I;16L", "I;16B", "I;16N")
+GREY_MODES = ("1", "L", "LA", *DEEP_MODES)
 NUM_THREADS = 4  # Pillow decodes without holding the GIL.
 
 
@@ -29,12 +38,15 @@ class LabelledImage:
     """An image file, with its path below the folder of all classes."""
 
     path: Path
-    name: str  # the same on every machine, since macOS stores accents in another form
+    name: str
+    label: str = ""
+    folders: tuple[str, ...] = ()  # those of its path that do not name its class
+    cells: Mapping[str, str] | None = field(default=None, compare=False)  # its row of a table
 
     @property
-    def label(self) -> str:
-        """The name of its class."""
-        return self.name.partition("/")[0]
+    def identity(self) -> str:
+        """Its name, with its class unless the name begins with that."""
+        return self.name if self.name.startswith(f"{self.label}/") else f"{self.label}/{self.name}"
 
 
 @dataclass(frozen=True)
@@ -46,54 +58,42 @@ class ImageFacts:
     is_grey: bool
     has_frames: bool
     digest: bytes
+    values: Range | None = None  # of a greyscale image with more than 8 bits
+    has_lost_bits: bool = False  # whether its colours lie in the lower 8 bits, which Pillow drops
 
 
-def find_splits(folder: Path) -> tuple[Path, Path | None, list[str]]:
-    """Return the folders of training and validation images, and notes on what is left out.
-
-    A folder holds either the classes themselves, or splits such as `train` and `val` that do.
-    """
-    inner = {path.name.casefold(): path for path in list_subfolders(folder)}
-    train = next((inner[name] for name in TRAIN_NAMES if name in inner), None)
-    # A class of vehicles may be called "train", but it has no subfolders.
-    if train is None or len(list_subfolders(train)) < 2:
-        if train is not None and inner.keys() <= {*TRAIN_NAMES, *VALIDATION_NAMES, *TEST_NAMES}:
-            raise JobError(f"{train} has no subfolders for two or more classes. {LAYOUT}")
-        return folder, None, _note_same_subfolders([*inner.values()])
-    validation = next((inner[name] for name in VALIDATION_NAMES if name in inner), None)
-    unused = [str(path) for path in inner.values() if path not in (train, validation)]
-    note = f"Not used in training: {join_some(unused, ', ')}."
-    return train, validation, [note] if unused else []
+def image_name(path: Path, folder: Path) -> str:
+    """Return a path below a folder as on every machine. macOS stores accents in another form."""
+    return unicodedata.normalize("NFC", "/".join(path.parts[len(folder.parts) :]))
 
 
-def _note_same_subfolders(folders: Sequence[Path]) -> list[str]:
-    """Warn about splits with unknown names, which would be taken for classes."""
-    names = [{each.name for each in list_subfolders(folder)} for folder in folders]
-    if len(folders) < 2 or len(shared := set.intersection(*names)) < 2:
-        return []
-    return [
-        f"The classes {join_some([each.name for each in folders], ', ')} all have the subfolders "
-        f"{join_some(sorted(shared), ', ')}. If those are the real classes, name the folder that "
-        "holds the training images."
-    ]
-
-
-def list_labelled(folder: Path) -> tuple[list[LabelledImage], list[str]]:
+def list_labelled(folder: Path, layout: str = CLASS) -> tuple[list[LabelledImage], list[str]]:
     """Return the images in a folder's subfolders, and warnings about whatever is skipped."""
     paths, notes = list_images(folder)
-    images = [
-        LabelledImage(path, unicodedata.normalize("NFC", path.relative_to(folder).as_posix()))
-        for path in paths
-    ]
-    labelled = sorted((each for each in images if "/" in each.name), key=lambda each: each.name)
-    if not labelled:
-        raise JobError(f"The images in {folder} have no classes. {LAYOUT}")
-    if loose := [each.name for each in images if "/" not in each.name]:
-        notes.append(f"Skipped because they are in no subfolder: {join_some(loose, ', ')}.")
-    filled = {each.path.relative_to(folder).parts[0] for each in labelled}
+    images, skipped = label_by_folders(paths, folder, layout)
+    return images, [*notes, *skipped]
+
+
+def label_by_folders(
+    paths: Sequence[Path], folder: Path, layout: str
+) -> tuple[list[LabelledImage], list[str]]:
+    """Label some images below a folder, and return warnings about those that are skipped."""
+    images = []
+    loose = []
+    for path in paths:
+        folders = tuple((name := image_name(path, folder)).split("/")[:-1])
+        if found := read_path(folders, layout):
+            images.append(LabelledImage(path, name, *found))
+        elif len(folders) <= layout.count("/"):
+            loose.append(name)
+    if not images:
+        remedy = CLASS_FOLDERS if layout == CLASS else f"Correct the layout {layout}."
+        raise JobError(f"The images in {folder} have no classes. {remedy}")
+    notes = [f"Skipped because they are in no subfolder: {join_some(loose, ', ')}."] * bool(loose)
+    filled = {path.parts[len(folder.parts)] for path in paths}
     if empty := [each.name for each in list_subfolders(folder) if each.name not in filled]:
         notes.append(f"Skipped because they hold no images: {join_some(empty, ', ')}.")
-    return labelled, notes
+    return sorted(images, key=lambda each: each.name), notes
 
 
 def class_numbers(
@@ -120,22 +120,50 @@ def check_images(images: Sequence[LabelledImage]) -> list[ImageFacts]:
 
 def _examine(path: Path) -> ImageFacts | str:
     """Return the facts of an image, or the reason why it cannot be used."""
-    from PIL import Image
-
     try:
-        content = path.read_bytes()
-        image = decode_image(content, is_preview=True)
-        on_white(image)
-    except OSError as error:
-        return f"The file cannot be read: {error.strerror}. Check it."
+        content = read_image_file(path)
+        facts: ImageFacts = decode_image(content, True, partial(_facts, content))
     except JobError as error:
         return str(error)
+    return facts
+
+
+def _facts(content: bytes, image: Any) -> ImageFacts:
+    from PIL import Image
+
+    is_deep = image.mode in DEEP_MODES
+    if not is_deep:
+        on_white(image.crop((0, 0, 1, 1)))  # Some modes cannot be converted.
     with Image.open(io.BytesIO(content)) as stored:  # The preview is smaller, but upright.
         scale = max(stored.size) / max(image.size)
+        is_cut = image.mode in ("RGB", "RGBA") and ";16" in str(stored.tile)
         # The further frames of a camera's JPEG file are only previews.
         has_frames = getattr(stored, "is_animated", False) and stored.format != "MPO"
-    height, width = round(scale * image.height), round(scale * image.width)
-    return ImageFacts(height, width, image.mode in GREY_MODES, has_frames, _digest(content))
+    return ImageFacts(
+        round(scale * image.height),
+        round(scale * image.width),
+        image.mode in GREY_MODES,
+        has_frames,
+        _digest(content),
+        value_range(image) if is_deep else None,
+        is_cut and max(high for _, high in image.getextrema()[:3]) < MIN_GREY_LEVELS,
+    )
+
+
+def sample_ranges(images: Sequence[LabelledImage], num: int) -> list[Range]:
+    """Return the values of the images with more than 8 bits among a few. Others are not decoded."""
+    require_package("PIL", "a folder of images")
+    from PIL import Image
+
+    found = []
+    for image in images[:: -(-len(images) // num)]:
+        # Training reports a file that cannot be read.
+        with (
+            suppress(OSError, ValueError, Image.DecompressionBombError),
+            Image.open(image.path) as stored,
+        ):
+            found.append(value_range(stored) if stored.mode in DEEP_MODES else None)
+    return [*filter(None, found)]
 
 
 def note_doubtful(

@@ -11,12 +11,14 @@ import os
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
 from coterie.data.samples.held_out import Mask, Samples, hold_out, remember, unseen
 from coterie.data.samples.image_folder import NUM_THREADS, LabelledImage
+from coterie.data.samples.image_groups import NO_GROUPS, Groups
 from coterie.data.samples.split import find_groups
 from coterie.errors import JobError
 
@@ -30,8 +32,10 @@ TOO_FEW = (
 Sides = tuple[list[LabelledImage], list[LabelledImage]]  # for training, and held out
 
 
-def split_images(images: Sequence[LabelledImage], fraction: float) -> Sides:
-    """Hold out a fraction of each class, and keep identical files on one side.
+def split_images(
+    images: Sequence[LabelledImage], fraction: float, groups: Groups | None = None
+) -> Sides:
+    """Hold out a fraction of each class, and keep groups and identical files on one side.
 
     Each class keeps a training image, and holds one out if it has a second.
     """
@@ -39,8 +43,31 @@ def split_images(images: Sequence[LabelledImage], fraction: float) -> Sides:
     firsts = np.unique(samples.keys_S, return_index=True)[1]
     if len({images[first].label for first in firsts}) == len(firsts):
         raise JobError(TOO_FEW)
-    is_held_S = hold_out(samples, fraction, min_per_class=1)
-    return [*itertools.compress(images, ~is_held_S)], [*itertools.compress(images, is_held_S)]
+    is_held_S = hold_out(_grouped(samples, groups) if groups else samples, fraction, 1)
+    train = [*itertools.compress(images, ~is_held_S)]
+    is_complete = {each.label for each in train} == {each.label for each in images}
+    if groups and not (is_complete and is_held_S.any()):
+        raise JobError(
+            f"The images with the same {groups.shared} form too few groups to hold some out and "
+            f"train on every class. Add more groups, name other data with --validation, or pass "
+            f"{NO_GROUPS}."
+        )
+    return train, [*itertools.compress(images, is_held_S)]
+
+
+def _grouped(samples: Samples, groups: Groups) -> Samples:
+    """Join the groups that share a file. Each is known by its content, so it can be renamed."""
+    from scipy.sparse import coo_array
+    from scipy.sparse.csgraph import connected_components
+
+    num = len(groups.names)
+    same_group_S = find_groups(name or number for number, name in enumerate(groups.names))
+    same_file_S = find_groups(samples.keys_S.tolist())
+    ends = np.tile(np.arange(num), 2), np.concatenate([same_group_S, same_file_S])
+    _, part_S = connected_components(coo_array((np.ones(2 * num), ends), (num, num)), False)
+    lowest_S = np.full(num, np.iinfo(np.uint64).max, np.uint64)
+    np.minimum.at(lowest_S, part_S, samples.keys_S)
+    return replace(samples, groups_S=lowest_S[part_S])
 
 
 def split_by_names(images: Sequence[LabelledImage], fraction: float, is_distinct: bool) -> Sides:
@@ -53,6 +80,14 @@ def split_by_names(images: Sequence[LabelledImage], fraction: float, is_distinct
 def scored_images(train: Sequence[LabelledImage], test: Sequence[LabelledImage]) -> Mask:
     """Return which images of a validation folder are scored, if `train` is trained on."""
     return unseen(_samples(train), _samples(test))
+
+
+def has_new_images(train: Sequence[LabelledImage], test: Sequence[LabelledImage]) -> bool:
+    """Check whether any image of a validation folder is not a copy of a training image."""
+    sizes_bytes = {image.path.stat().st_size for image in train}
+    if any(image.path.stat().st_size not in sizes_bytes for image in test):
+        return True
+    return not np.isin(_samples(test).keys_S, _samples(train).keys_S).all()
 
 
 def _samples(images: Sequence[LabelledImage]) -> Samples:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import base64
 import io
 import math
+import threading
 import warnings
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -15,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.config.installed import require_package
+from coterie.data.samples.pixel_range import to_bytes
 from coterie.errors import JobError, quoted
 from coterie.runs.log.event_text import join_some
 
@@ -24,8 +27,12 @@ DEEP_MODES = ("I", "I;16", "I;16L", "I;16B", "I;16N", "F")  # grey, with more th
 COMMON_MODES = ("RGB", "L", "RGBA")
 COMMON_FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF")
 PREVIEW_PIXELS = (128, 128)  # the least width and height
+HUGE_PIXELS = 1 << 25  # One such image takes 128 MiB.
+STRIP_PIXELS = 1 << 22
+_huge_image = threading.Lock()
 
 IMAGES = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".tif", ".tiff", ".webp")
+LABEL_TABLES = (".csv", ".tsv", ".parquet", ".xlsx", ".jsonl")
 _SYSTEM_NAMES = {"__macosx", "thumbs.db", "desktop.ini", "@eadir", "$recycle.bin", "icon\r"}
 
 
@@ -38,33 +45,66 @@ def read_image_file(path: Path | str) -> bytes:
         raise JobError(f"The file cannot be read: {error.strerror}. Check it.") from None
 
 
-def decode_image(raw: RawImage, is_preview: bool = False) -> Any:
+def decode_image(
+    raw: RawImage, is_preview: bool = False, reduce: Callable[[Any], Any] = lambda image: image
+) -> Any:
     """Return an upright PIL image from a file, its bytes, their base64 text, or pixels.
 
-    The preview of a JPEG file is smaller, and much faster to decode.
+    The preview of a JPEG file is smaller, and much faster to decode. With `reduce`, its result for
+    the image is returned instead, and all threads together hold only one huge image.
     """
     require_package("PIL", "an image")
-    from PIL import Image, ImageOps, UnidentifiedImageError
+    from PIL import Image, ImageOps
 
     if isinstance(raw, np.ndarray):
-        return Image.fromarray(raw)
+        return reduce(Image.fromarray(raw))
     if isinstance(raw, Path):
         raw = read_image_file(raw)
-    try:
+    with _decoding():
         data = base64.b64decode(raw, validate=True) if isinstance(raw, str) else bytes(raw)
         image = Image.open(io.BytesIO(data))
         if is_preview:
             image.draft(None, PREVIEW_PIXELS)
-        image.load()
-        ImageOps.exif_transpose(image, in_place=True)
+    with _huge_image if math.prod(image.size) > HUGE_PIXELS else nullcontext():
+        with _decoding():
+            image.load()
+            ImageOps.exif_transpose(image, in_place=True)
+        return reduce(image)
+
+
+@contextmanager
+def _decoding() -> Iterator[None]:
+    from PIL import Image, UnidentifiedImageError
+
+    try:
+        yield
     except Image.DecompressionBombError as error:
         raise JobError(f"The image is too large. Scale it down. {error}") from None
+    except MemoryError:
+        raise JobError("The image does not fit into memory. Scale it down.") from None
     except (OSError, SyntaxError, ValueError) as error:
         reason = "unknown format" if isinstance(error, UnidentifiedImageError) else error
         raise JobError(
             f"The data cannot be decoded as an image ({reason}). Use an intact PNG or JPEG file."
         ) from error
-    return image
+
+
+def resize_converted(image: Any, size: tuple[int, int], convert: Callable[[Any], Any]) -> Any:
+    """Return `convert(image)` at a width and height, without converting a large image at once.
+
+    Pillow resizes the rows first, so narrowing one strip after another gives the same pixels.
+    """
+    from PIL import Image
+
+    bicubic = Image.Resampling.BICUBIC
+    num_rows = max(1, STRIP_PIXELS // image.width)
+    if image.height <= num_rows:
+        return convert(image).resize(size, bicubic)
+    strips = []
+    for top in range(0, image.height, num_rows):
+        strip = convert(image.crop((0, top, image.width, min(top + num_rows, image.height))))
+        strips.append(np.asarray(strip.resize((size[0], strip.height), bicubic)))
+    return Image.fromarray(np.concatenate(strips)).resize(size, bicubic)
 
 
 def count_pixels(data: bytes) -> int:
@@ -91,7 +131,7 @@ def _in_plain_mode(image: Any) -> Any:
     return convert_image(image, "L" if image.mode in ("1", "LA") else "RGB")
 
 
-def on_white(image: Any) -> Any:
+def on_white(image: Any, pixel_range: Sequence[float] | None = None) -> Any:
     """Return a greyscale or RGB image, with white where the given one is transparent.
 
     >>> from PIL import Image
@@ -101,7 +141,7 @@ def on_white(image: Any) -> Any:
     from PIL import Image
 
     if image.mode in DEEP_MODES:
-        return convert_image(image, "L")
+        return to_bytes(image, pixel_range) if pixel_range else convert_image(image, "L")
     if not image.has_transparency_data:
         return image if image.mode == "L" else convert_image(image, "RGB")
     white = Image.new("RGBA", image.size, "white")

@@ -13,7 +13,7 @@ from coterie.runs.log.event_text import join_some
 
 MODEL_KEYS = {"model", "pretrained", "revision", "pretrained_head", "freeze_batch_norm"}
 READING_KEYS = {"label_unit", "label_decimal", "jitter", "flip"}
-SPLIT_KEYS = {"test", "holdout", "split", "split_column", "split_date_order"}
+SPLIT_KEYS = {"test", "test_layout", "holdout", "split", "split_column", "split_date_order"}
 TRAINING_KEYS = ("optimizer", "scheduler", "batch", "until", "best")
 
 

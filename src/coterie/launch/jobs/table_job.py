@@ -13,6 +13,7 @@ from coterie.data.features.column_cells import spelling
 from coterie.data.features.table_fitting import FittedTable, SchemaOptions, fit_table
 from coterie.data.features.table_split import Split
 from coterie.data.files.sources import DataSource, choose_encoding
+from coterie.data.metrics import are_unequal
 from coterie.data.samples.sample_files import reading
 from coterie.data.series.fitting import ForecastOptions, fit_forecast
 from coterie.data.tables.csv_table import find_columns, list_columns
@@ -66,6 +67,8 @@ def table_job(
     values = {"task": {**task, **fitted.keys}, **_training_keys(fitted.num_train)}
     if any("factors" in column for column in fitted.keys["columns"]):
         values |= _annealed_keys(fitted.num_train, FACTORS_RATE, weight_decay=0.0)
+    if fitted.keys.get("classes") and are_unequal(fitted.labelled.targets_S):
+        values["best"] = "balanced_accuracy"
     if schema.model:
         values = with_encoder(values, table, schema.model, root, schema.max_tokens)
     else:

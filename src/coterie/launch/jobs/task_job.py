@@ -19,7 +19,7 @@ from coterie.launch.jobs.detection_job import detection_keys
 from coterie.launch.jobs.finetune import linear_decay, with_default_limit
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.jobs.held_out import HeldOutOptions
-from coterie.launch.jobs.image_job import FINE_TUNING_ADAMW, image_job, relative_path
+from coterie.launch.jobs.image_job import FINE_TUNING_ADAMW, image_job, reading_keys, relative_path
 from coterie.launch.jobs.job_file import job_name
 from coterie.launch.jobs.model_kind import ModelKind
 from coterie.launch.jobs.run_settings import RunSettings
@@ -71,6 +71,7 @@ def task_job(
     reads_text = kind in (ModelKind.ENCODER, ModelKind.SEQ2SEQ)
     allowed = SETTINGS | TEXT_SETTINGS if reads_text else SETTINGS
     allowed = allowed | {"objective"} if kind is ModelKind.ENCODER else allowed
+    allowed = allowed | {"label"} if kind is ModelKind.IMAGES else allowed
     _refuse_settings(settings, allowed, f"{model} is {kind}")
     assert data is not None, "only guests replace the data"
     validation = settings.fraction_or_file
@@ -88,7 +89,8 @@ def task_job(
         values["until"] = {"epochs": 10}
     else:
         folder = Path(validation) if isinstance(validation, str) else None
-        values, lines = image_job(data.path, model, Path(), folder, settings.fraction)
+        given = reading_keys(settings.overrides(), settings.label or "")
+        values, lines = image_job(data.path, model, Path(), folder, settings.fraction, given)
     if settings.fraction:
         values["task"]["holdout"] = settings.fraction
     return _completed({"name": job_name(data), **values}, lines, settings.overrides(), is_dry_run)

@@ -202,19 +202,19 @@ def _settings(value: Any, key: str, job: Job) -> Iterator[tuple[str, Any]]:
                 data = DataSource.of(keys.get("test") or keys["train"], job.root)
                 if isinstance(value, DetectionSpec):
                     data = DataSource.of(value.test_annotations or value.annotations, data.path)
-                yield TEST_DATA, _content(data)
+                yield TEST_DATA, _content(data, value)
         for name in sorted(dict(value).keys() - skipped):
             yield from _settings(dict(value)[name], f"{key}.{name}".lstrip("."), job)
     else:
         yield f"the setting `{key}`", value
 
 
-def _content(data: DataSource) -> object:
+def _content(data: DataSource, spec: TaskSection) -> object:
     if not data.is_image_folder():
         return data.digest()
-    from coterie.data.samples.image_folder import list_labelled  # It imports torch.
+    from coterie.data.samples.image_sets import describe_files  # It imports torch.
 
-    return [(each.name, each.path.stat().st_size) for each in list_labelled(data.path)[0]]
+    return describe_files(data.path, spec, is_test=True)
 
 
 def _write(run: Path, scoring: dict[str, Any]) -> None:

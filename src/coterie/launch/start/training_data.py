@@ -38,8 +38,8 @@ def _digest(job: Job) -> str:
             data = DataSource.of(job.task.annotations, data.path)
         if not data.is_image_folder():
             return data.digest()
-        from coterie.data.samples.image_folder import list_labelled  # It imports torch.
+        from coterie.data.samples.image_sets import describe_files  # It imports torch.
 
-        images = [(each.name, each.path.stat().st_size) for each in list_labelled(data.path)[0]]
+        images = describe_files(data.path, job.task, is_test=False)
         return hashlib.sha256(json.dumps(images).encode()).hexdigest()
     return ""

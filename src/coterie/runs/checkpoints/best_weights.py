@@ -23,6 +23,7 @@ from safetensors import SafetensorError, safe_open
 
 from coterie.config.best_metric import BestMetric, deciding_value
 from coterie.config.metric_direction import falls_with_loss, loss_beside
+from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import CheckpointError, CoterieError
 from coterie.machine.files.atomic_file import atomic_write, replace_file
 from coterie.runs.checkpoints.checkpoint import free_path, write_synced
@@ -67,10 +68,16 @@ class BestScore:
         """The word for the best value."""
         return "lowest" if self.is_lower_better else "highest"
 
-    def beats(self, other_value: float | None) -> bool:
+    @property
+    def loss(self) -> float:
+        """The test loss, or infinity if it is unknown."""
+        return self.metrics.get(TEST_LOSS, math.inf)
+
+    def beats(self, other_value: float | None, other_loss: float = -math.inf) -> bool:
         """Return whether this score is better than another value, or there is no other.
 
         Any score without a direction may be better, so that its weights reach `keep_if_better`.
+        Balanced accuracy is constant until a rare class is predicted, so the loss breaks its ties.
 
         >>> score = BestScore("test_loss", 0.3, True, {}, 1, 1.0)
         >>> score.beats(0.4), score.beats(0.3), score.beats(None)
@@ -81,6 +88,8 @@ class BestScore:
         if other_value is None or math.isnan(other_value) or not self.has_direction:
             return True
         value = deciding_value(self.metrics, self.metric, self.value)
+        if value == other_value and self.metric == "balanced_accuracy":
+            return self.loss < other_loss
         return value < other_value if self.is_lower_better else value > other_value
 
     def to_metadata(self) -> dict[str, str]:
@@ -149,7 +158,7 @@ def keep_if_better(
             if not score.has_direction:
                 is_changed = _keep_extremes(path, partial, score, earlier, training_loss)
                 return read_score(path) if is_changed else None
-            if earlier is not None and not score.beats(earlier.metrics[score.metric]):
+            if earlier is not None and not score.beats(earlier.metrics[score.metric], earlier.loss):
                 partial.unlink()
                 return None
     except OSError as error:

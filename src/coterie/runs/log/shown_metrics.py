@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 # The scores of the best constant prediction, which built-in tasks report among their metrics.
 TRIVIAL_ACCURACY = "trivial_accuracy"
@@ -14,6 +14,8 @@ SIMPLE_FORECASTS = {
     "seasonal_naive_rmse": "the seasonal naive forecast",
     "smoothing_rmse": "exponential smoothing",
 }
+# The index and the recall of the class with the lowest recall, if the classes are unequal.
+WEAKEST = "weakest_class", "weakest_recall"
 BASELINES = {
     **{key: f"{name} has an rmse of" for key, name in SIMPLE_FORECASTS.items()},
     TRIVIAL_ACCURACY: "always predicting the most frequent class has an accuracy of",
@@ -30,6 +32,18 @@ def shown_baselines(metrics: Mapping[str, float]) -> dict[str, float]:
     found = [name for name in BASELINES if name in metrics]
     simple = sorted((name for name in found if name in SIMPLE_FORECASTS), key=metrics.__getitem__)
     return {name: metrics[name] for name in found if name not in simple[1:]}
+
+
+def describe_weakest(metrics: Mapping[str, float], classes: Sequence[str]) -> list[str]:
+    """Name the class with the lowest recall, if the metrics have one.
+
+    >>> describe_weakest({"weakest_class": 1.0, "weakest_recall": 0.25}, ["whole", "cracked"])
+    ['The weakest class is cracked, with a recall of 0.25.']
+    """
+    number, recall = map(metrics.get, WEAKEST)
+    if number is None or not classes:
+        return []
+    return [f"The weakest class is {classes[int(number)]}, with a recall of {recall:.3g}."]
 
 
 def shown_name(name: str) -> str:
@@ -53,4 +67,5 @@ def shown_metrics(metrics: Mapping[str, float]) -> dict[str, float]:
     >>> shown_metrics({"r2": -0.5, "negative_rmse": -3.0, "trivial_rmse": 2.0})
     {'r2': -0.5, 'rmse': 3.0}
     """
-    return {shown_name(k): shown_value(k, v) for k, v in metrics.items() if k not in BASELINES}
+    own = {k: v for k, v in metrics.items() if k not in BASELINES and k not in WEAKEST}
+    return {shown_name(k): shown_value(k, v) for k, v in own.items()}

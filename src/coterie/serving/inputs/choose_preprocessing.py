@@ -251,7 +251,9 @@ def choose_image_inputs(
 
     def process(raw: Any) -> Mapping[str, Tensor]:
         image = decoded(decode_image, raw)
-        image = convert_image(on_white(image) if hasattr(processor, "on_white") else image, mode)
+        if hasattr(processor, "on_white"):
+            image = on_white(image, getattr(processor, "pixel_range", None))
+        image = convert_image(image, mode)
         # The processor would take the height of a tiny image for its channels.
         layout = {"input_data_format": "channels_last"} if image.height in (1, 3) else {}
         return dict(processor(images=image, return_tensors="pt", **layout))

@@ -126,7 +126,8 @@ def resize_images(
     """Return preprocessing whose images stay bytes until `finish` gets a batch on the device."""
 
     def decode(raw: Any) -> Tensor:
-        return resize(decode_image(raw))
+        pixels: Tensor = decode_image(raw, reduce=resize)
+        return pixels
 
     def prepare_on(inputs: Arrays, device: torch.device) -> Tensor:
         pixels = _transform_all(partial(decoded, decode), inputs[INPUT], partial(stack_for, device))

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from coterie.config.chat_options import ChatOptions
 from coterie.config.forecast_spec import METHODS
 from coterie.config.hub_specs import DetectionSpec
+from coterie.config.images_spec import ImagesSpec
 from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
@@ -28,7 +29,8 @@ from coterie.data.metrics import rmse
 from coterie.data.pretrained.chat_settings import listed_ids
 from coterie.data.samples.arrays import as_objects
 from coterie.data.samples.datasets import class_number
-from coterie.data.samples.image_folder import class_numbers, list_labelled
+from coterie.data.samples.image_folder import LabelledImage, class_numbers
+from coterie.data.samples.image_sets import list_known
 from coterie.data.samples.sample_files import reading, warn
 from coterie.data.samples.split_record import SPLIT_FILE, SplitRecord, contains
 from coterie.data.series.samples import ANCHOR, FIRST_METHOD, LABEL
@@ -121,9 +123,12 @@ def evaluate_file(
     loss = _loss_name(trained, head)
     classes = _classes_of(model, loss)
     if DataSource.of(path).is_image_folder():
-        if label and not head:
-            raise JobError("The labels of images are the names of their folders. Remove --label.")
-        outputs_SK, labels_S = _predict_images(model, DataSource.of(path).path, classes, predict)
+        folder = DataSource.of(path).path
+        own = spec if isinstance(spec, ImagesSpec) else None
+        images = _list_images(model, folder, classes, own, "" if head else label)
+        labels_S = np.array(class_numbers(images, classes, folder))
+        inputs = {model.inputs[0].name: as_objects(image.path for image in images)}
+        outputs_SK = predict(model, inputs, [str(image.path) for image in images])
     else:
         federation = getattr(trained.source.job, "federation", None)
         label = label or (federation.label if federation else DEFAULT_LABEL)
@@ -286,19 +291,17 @@ def _not_comparable(name: str) -> JobError:
     )
 
 
-def _predict_images(
-    model: TorchModel, folder: Path, classes: Sequence[str], predict: Predict
-) -> tuple[NDArray[Any], NDArray[Any]]:
+def _list_images(
+    model: TorchModel, folder: Path, classes: Sequence[str], spec: ImagesSpec | None, label: str
+) -> list[LabelledImage]:
     if model.inputs[0].content != "image" or not classes:
         raise JobError(
             f"{folder} is a folder, but {model.name} does not classify images. Name a labelled "
             "table instead."
         )
-    images, notes = list_labelled(folder)
+    images, notes = list_known(folder, classes, spec, label)
     warn(folder, notes)
-    labels_S = np.array(class_numbers(images, classes, folder))
-    inputs = {model.inputs[0].name: as_objects(image.path for image in images)}
-    return predict(model, inputs, [str(image.path) for image in images]), labels_S
+    return images
 
 
 def _predict_rows(

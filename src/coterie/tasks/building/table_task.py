@@ -54,7 +54,7 @@ from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.table_factors import Factorised, Factors
 from coterie.tasks.table_features import TableFeatures, load_encoder, text_columns_lengths
-from coterie.tasks.tabular import METRICS
+from coterie.tasks.tabular import METRICS, class_metrics
 from coterie.tasks.text_groups import mean_longest, padded_tokens
 from coterie.types import Batch
 
@@ -172,7 +172,7 @@ def _standardised_mse(predictions: Tensor, targets: Tensor, std: float) -> Tenso
 
 
 def table_task(
-    name: str, spec: TableSpec, root: str, train: Any, test: Any, baseline: str = ""
+    name: str, spec: TableSpec, root: str, train: Any, test: Any, further: Sequence[str] = ()
 ) -> Supervised:
     """Build the task on datasets that are already encoded."""
     mse = functools.partial(_standardised_mse, std=spec.label_std)
@@ -188,7 +188,7 @@ def table_task(
         train,
         test,
         F.cross_entropy if spec.classes else mse,
-        metrics={metric: METRICS[metric] for metric in (*spec.scores, baseline) if metric},
+        metrics={metric: METRICS[metric] for metric in (*spec.scores, *further)},
     )
 
 
@@ -199,13 +199,14 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
         datasets = read_datasets(spec, root)
         lengths = _text_lengths(spec, datasets[0].tensors[0])
         digests = {"digest": _digest(datasets[0]), "test_digest": _digest(datasets[1])}
-        return LoadedData(datasets, {**digests, "lengths": lengths})
+        further = [TRIVIAL_RMSE]
+        if spec.classes:
+            further = [TRIVIAL_ACCURACY, *class_metrics(datasets[0].tensors[1].numpy())]
+        return LoadedData(datasets, {**digests, "lengths": lengths, "metrics": further})
 
     data = load_data(f"{spec.train} for {name}", read)
     train, test = data.datasets
-    task = table_task(
-        name, spec, root, train, test, TRIVIAL_ACCURACY if spec.classes else TRIVIAL_RMSE
-    )
+    task = table_task(name, spec, root, train, test, data.summary["metrics"])
     vars(task)["examples_digest"] = data.summary["digest"]  # The rows may be on another machine.
     vars(task)["text_lengths"] = data.summary["lengths"]
     return task.with_small_test_batches() if spec.pretrained else task

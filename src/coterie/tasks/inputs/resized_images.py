@@ -9,6 +9,7 @@ import hashlib
 import math
 import os
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -24,7 +25,13 @@ from coterie.data.samples.image_cache import (
     image_cache_limit_bytes,
 )
 from coterie.data.samples.image_folder import LabelledImage
-from coterie.data.samples.images import convert_image, decode_image, on_white, read_image_file
+from coterie.data.samples.images import (
+    convert_image,
+    decode_image,
+    on_white,
+    read_image_file,
+    resize_converted,
+)
 from coterie.errors import JobError
 
 MAX_MEMORY_BYTES = 64 << 20  # A dataset of at most this size also stays in memory.
@@ -34,11 +41,12 @@ RESIZE_VERSION = 1  # Increase it when `resize_image` or `decode_image` gives ot
 
 def resize_image(image: Any, spec: ImagesSpec) -> Tensor:
     """Return the bytes of the whole image at the model's size. A crop could lose the subject."""
-    from PIL import Image
-
     channels, height, width = spec.shape
-    image = convert_image(on_white(image), "L" if channels == 1 else "RGB")
-    image = image.resize((width, height), Image.Resampling.BICUBIC)
+
+    def convert(part: Any) -> Any:
+        return convert_image(on_white(part, spec.pixel_range), "L" if channels == 1 else "RGB")
+
+    image = resize_converted(image, (width, height), convert)
     # Unlike torch, NumPy starts no threads of its own within a worker.
     return torch.from_numpy(np.atleast_3d(np.asarray(image)).transpose(2, 0, 1).copy())
 
@@ -56,9 +64,10 @@ class ResizedImages:
         self._spec = spec
         channels, height, width = self._shape = spec.shape
         image_bytes = math.prod(self._shape)
+        levels = "".join(f"_{each!r}" for each in spec.pixel_range or ())
         self._cache = ImageCache(
             f"images-{height}x{width}",
-            f"{channels}x{height}x{width}-{RESIZE_VERSION}-{PIL.__version__}",
+            f"{channels}x{height}x{width}-{RESIZE_VERSION}-{PIL.__version__}{levels}",
             image_bytes,
             image_cache_limit_bytes(),
         )
@@ -124,4 +133,6 @@ class ResizedImages:
 
     def _decode(self, content: bytes) -> bytearray:
         self._has_new = True
-        return bytearray(resize_image(decode_image(content), self._spec).numpy().data)
+        return bytearray(
+            decode_image(content, reduce=partial(resize_image, spec=self._spec)).numpy().data
+        )
