@@ -22,7 +22,7 @@ INSTALLED_BY = {
     "tokenizers": "transformers",
     "typing_extensions": "pydantic",
 }
-INSTALLED_BY_USERS = {"IPython", "timm"}  # Only a notebook or a model of timm leads to them.
+INSTALLED_BY_USERS = {"IPython"}  # Only a notebook leads to it.
 
 
 def requirements():

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from coterie.coordinator.files.models import ModelOffer
 from coterie.data.pretrained import purposes
 from coterie.data.pretrained.model_files import model_files, small_files
 from coterie.errors import JobError
-from coterie.launch.jobs.model_kind import find_kind
+from coterie.launch.jobs.model_kind import check_purpose
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE
 from coterie.runs.folder.overview import delete_run
 from coterie.serving.loading.load import say_once
@@ -202,19 +203,21 @@ def test_a_model_that_own_code_loads_must_keep_its_tokenizer(capsys):
         ("LlamaForCausalLM", {}, ""),
     ],
 )
-def test_fine_tuning_says_if_a_model_loses_its_task(architecture, settings, lost):
+def test_fine_tuning_stops_if_a_model_would_lose_its_task(architecture, settings, lost):
     config = getattr(
         transformers, architecture.partition("For")[0].removesuffix("Model") + "Config"
     )
     config(architectures=[architecture], **settings).save_pretrained("base")
-    find_kind("base", (warnings := []).append)
-    assert [f"is a model for {lost}" in each for each in warnings] == [True] * bool(lost)
+    with pytest.raises(JobError, match=f"is a model for {lost}") if lost else nullcontext():
+        check_purpose("base", has_objective=False)
 
 
-def test_the_command_warns_of_a_tagger():
+def test_a_tagger_learns_classes_only_on_request():
     config = transformers.BertConfig(vocab_size=32, **SIZES)
     save_with_words(transformers.BertForTokenClassification(config), Path("base"))
-    assert "named entities" in finetune("--dry-run", arguments="base rows.csv")[1]
+    assert "named entities" in finetune("--dry-run", arguments="base rows.csv")[0]["error"]
+    confirmed = finetune("--dry-run", "--objective=classification", arguments="base rows.csv")
+    assert "error" not in confirmed[0]
 
 
 def test_a_model_for_another_task_says_so_and_keeps_its_outputs(capsys):

@@ -146,6 +146,7 @@ def test_samples_can_be_sent_to_another_machine(save, data):
         (t5, "rows.csv --columns system=a", "Remove system"),
         (t5, "rows.csv --validation 0", "held-out"),
         (yolos, "rows.csv", "COCO"),
+        (yolos, "coco --validation coco/annotations/instances_train2017.json", "also trained on"),
         (yolos, "coco --set task.annotations=../rows.csv", "outside"),
         (lambda: yolos(box=(0.1, 0.1, 0.5, 0.5)), "coco", "in pixels"),
         (lambda: yolos(width=60), "coco", "upright image"),

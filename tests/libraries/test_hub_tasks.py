@@ -26,6 +26,7 @@ from coterie.serving.inputs import choose_preprocessing
 from coterie.serving.loading.open import open_model
 from coterie.serving.models import hub_tasks
 from tests.libraries.tiny_models import save_with_words, transformers
+from tests.support.image_jobs import run
 
 pd = pytest.importorskip("pandas")
 SIZES = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
@@ -137,6 +138,8 @@ def test_a_detector_gives_boxes_for_photos_of_any_shape():
         Image.new("RGB", shape, "red").save(name)
     wanted = transformers.pipeline("object-detection", "model")([*shapes])
     assert [row["objects"] for row in coterie.predict("model", "val")] == wanted
+    header = run("predict", "model", "val").stdout
+    assert header.startswith("file,objects,output")
     files = [("image", (name, Path(name).read_bytes())) for name in shapes]
     assert [row["objects"] for row in post(files=files)["predictions"]] == wanted
     boxes = [[100, 150, 200, 300], [150, 100, 300, 200]]  # The model takes the dog for a cat.

@@ -59,7 +59,7 @@ def write_job(
     from coterie.config.installed import require_package
     from coterie.data.files.sources import DataSource
     from coterie.launch.jobs.finetune import federated_job, finetuning_job, names_in_job
-    from coterie.launch.jobs.model_kind import find_kind
+    from coterie.launch.jobs.model_kind import check_purpose, find_kind
     from coterie.launch.jobs.post_training_job import check_functions
 
     settings.check_data(bool(data))
@@ -71,10 +71,13 @@ def write_job(
         require_package(package, "coterie finetune")
     name = job_name(Path(f"{source.stem}.yaml")) if source else "federated"
     resumed = _resumed_folders(settings, runs, with_overrides({"name": name}, overrides)["name"])
-    if start := earlier_run.earlier_start(model, settings, runs, resumed):
+    start = earlier_run.earlier_start(model, settings, runs, resumed)
+    if not (start or settings.resume or settings.resume_from or parent):
+        check_purpose(model, bool(settings.objective))
+    if start:
         task |= start.start_keys(settings)
         write_output(None, start.describe("starting point"))
-    elif found := find_kind(model, lambda text: write_output(None, [WARNING_PREFIX + text])):
+    elif found := find_kind(model):
         from coterie.launch.jobs.task_job import task_job
 
         other = task_job(model, *found, source, settings, is_dry_run)

@@ -56,7 +56,11 @@ class DataOptions:
     """The options that apply only when a command is given data instead of a job file."""
 
     label: Annotated[
-        str, typer.Option(metavar="COLUMN", help="The column of a table to predict.")
+        str,
+        typer.Option(
+            metavar="COLUMN",
+            help="The column to predict, of a table or of the table in a folder of images.",
+        ),
     ] = ""
     ignore: Annotated[
         list[str] | None,

@@ -44,6 +44,8 @@ def _problem(error: BaseException) -> str:
             "has no weights in safetensors format, and pickled weights are not loaded. Convert "
             "them with save_pretrained."
         )
+    if isinstance(error, ImportError) and "requires the timm library" in str(error):
+        return "needs the package timm. Install the extra `detection`, or choose another model."
     if isinstance(error, ImportError):
         return f"needs another package ({quoted(error):.400}). Install it, or choose another model."
     return (

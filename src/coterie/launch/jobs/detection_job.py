@@ -11,6 +11,7 @@ from typing import Any
 from coterie.data.files.sources import reading
 from coterie.data.samples.coco import Coco, annotation_files, read_coco
 from coterie.data.samples.image_folder import LabelledImage, check_images
+from coterie.data.samples.pixel_range import FULL_RANGE, lost_range
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.launch.jobs.image_job import relative_path
@@ -28,8 +29,11 @@ def detection_keys(path: Path, validation: object, config: Any) -> tuple[dict[st
         files += [each for each in _named(path, "val|valid|validation") if each != files[0]][:1]
     sets = [*map(read_coco, files)]
     contents = [*map(_check, files, sets)]
-    if files[1:] and (num := len(contents[0] & contents[1])):
-        warn(files[1], [f"{num:,} of its images are also trained on, so the scores are too high."])
+    if files[1:] and contents[1] <= contents[0]:  # Otherwise, the task scores only the new images.
+        raise JobError(
+            f"All images of {files[1]} are also trained on, so they cannot score the model. Name "
+            "other images with --validation, or hold some out with --validation 0.1."
+        )
     task: dict[str, Any] = {"kind": "detection"}
     keys = ("train", "annotations"), ("test", "test_annotations")
     for (key, file_key), file, coco in zip(keys, files, sets, strict=False):
@@ -68,6 +72,13 @@ def _choose_file(path: Path, words: str) -> Path:
 def _check(file: Path, coco: Coco) -> set[bytes]:
     """Compare the boxes with their images, and return the digests of the images."""
     facts = check_images([LabelledImage(p, p.name) for p in coco.paths])
+    if (ranges := [each.values for each in facts if each.values]) and lost_range(
+        ranges, FULL_RANGE
+    ):
+        raise JobError(
+            f"The images of {file} use only a small range of their values, so a detector would see "
+            "almost no contrast. Save them with 8 bits."
+        )
     doubtful, num_boxes = [], sum(map(len, coco.annotations))
     with reading(file):
         if all(max(box["bbox"]) <= 1 for boxes in coco.annotations for box in boxes):

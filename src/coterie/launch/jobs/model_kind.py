@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +10,7 @@ from coterie.data.pretrained.gguf_files import is_gguf
 from coterie.data.pretrained.hub.failures import DownloadError
 from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.purposes import ModelKind as ModelKind
-from coterie.data.pretrained.purposes import classes_by_type, purpose_of
+from coterie.data.pretrained.purposes import Purpose, classes_by_type, purpose_of
 from coterie.errors import JobError
 
 LEARNED = {
@@ -21,13 +20,33 @@ LEARNED = {
     ModelKind.DETECTOR: "to find the boxes of objects",
     ModelKind.IMAGES: "to predict one class for a whole image",
 }
+CONFIRMATIONS = {
+    ModelKind.ENCODER: "pass --objective classification or --objective regression",
+    ModelKind.IMAGES: "run `coterie train FOLDER --model MODEL`",
+}
 
 
-def find_kind(model: str, warn: Callable[[str], object] = bool) -> tuple[ModelKind, Any] | None:
-    """Return a model's kind and configuration, or None if it may be a causal language model.
+def find_kind(model: str) -> tuple[ModelKind, Any] | None:
+    """Return a model's kind and configuration, or None if it may be a causal language model."""
+    found = _inspect(model)
+    return None if found is None or found[0] is ModelKind.LANGUAGE else found[:2]
 
-    `warn` is told if the model was made for another task than the one that it will learn.
-    """
+
+def check_purpose(model: str, has_objective: bool) -> None:
+    """Raise JobError if fine-tuning would take away the task that a model was made for."""
+    if (found := _inspect(model)) is None:
+        return
+    kind, _, purpose = found
+    if purpose is None or kind in purpose.tuned_as or (has_objective and kind is ModelKind.ENCODER):
+        return
+    raise JobError(
+        f"{model} is a model for {purpose.name}, but coterie finetune would only train it "
+        f"{LEARNED[kind]}. If you want that, {CONFIRMATIONS.get(kind, 'name its base model')}. To "
+        "keep its task, train it with `coterie run SCRIPT`."
+    )
+
+
+def _inspect(model: str) -> tuple[ModelKind, Any, Purpose | None] | None:
     if Path(model).is_file() or is_gguf(model):
         return None
     try:
@@ -43,13 +62,7 @@ def find_kind(model: str, warn: Callable[[str], object] = bool) -> tuple[ModelKi
             f"{model} is a {config.model_type} model{made_for}, which coterie finetune cannot "
             f"train. Choose {', '.join(ModelKind)}, or train it with `coterie run SCRIPT`."
         )
-    if purpose and kind not in purpose.tuned_as:
-        warn(
-            f"{model} is a model for {purpose.name}, and the result will no longer be one. coterie "
-            f"finetune only trains it {LEARNED[kind]}. To keep its task, train it with `coterie "
-            "run SCRIPT`."
-        )
-    return None if kind is ModelKind.LANGUAGE else (kind, config)
+    return kind, config, purpose
 
 
 def _kind_of(config: Any) -> ModelKind | None:

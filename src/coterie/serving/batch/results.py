@@ -127,11 +127,7 @@ class Results:
 
     def csv_lines(self) -> Iterator[str]:
         # The number of logits may vary, and their columns stay together.
-        last = (
-            {*self.model.task_fields, ERROR} - {*self.outputs, self.id_column}
-            if self.model.task_fields
-            else ()
-        )
+        last = {ERROR} - {*self.outputs, self.id_column} if self.model.task_fields else ()
         first = ({n: row[n] for n in row if n not in last} for row in self._examples())
         return as_csv(self, chain(first, islice(self._examples(), 1)))
 

@@ -60,7 +60,7 @@ class HubTask:
         return True
 
     def predict(self, inputs: Arrays, plain: Predict) -> Arrays:
-        """Return the outputs of `plain`, followed by the task's fields."""
+        """Return the outputs of `plain` together with the task's fields."""
         raise NotImplementedError
 
 
@@ -128,7 +128,7 @@ class PipelineTask(HubTask):
                 rows.append(self.find(raw))
         is_even = len({each.shape for each in logits.values()}) == 1
         outputs = {OUTPUT: np.concatenate([*logits.values()])} if is_even else plain(inputs)
-        return {**outputs, self.fields[0]: as_objects(rows)}
+        return {self.fields[0]: as_objects(rows), **outputs}  # Hundreds of logits would hide them.
 
     def find(self, raw: Any) -> list[dict[str, Any]]:
         raise NotImplementedError

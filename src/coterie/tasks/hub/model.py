@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.config.hub_specs import DetectionSpec, HubSpec
+from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import (
     load_config,
     load_generation_config,
@@ -60,7 +61,7 @@ def build_hub_model(spec: HubSpec, root: str, weights: Mapping[str, Tensor] | No
 
 def _class_weights(kind: Any, source: str) -> set[str]:
     """Return the names of the weights whose shape depends on the number of classes."""
-    with torch.device("meta"):
+    with pretrained_errors(source), torch.device("meta"):
         few, more = (kind(with_classes(source, names)).state_dict() for names in ("ab", "abc"))
     return {name for name in few if few[name].shape != more[name].shape}
 
