@@ -66,7 +66,7 @@ def test_entities_of_long_texts_are_found_written_and_scored():
     save_bert("Token", ["O", "B-PER", "I-PER", "B-LOC"])
     wanted = transformers.pipeline("ner", "model", aggregation_strategy="simple", stride=4)(TEXTS)
     rows = coterie.predict("model", table(text=TEXTS, label=wanted))
-    assert ([*rows[0]], [row["entities"] for row in rows]) == (["output", "entities"], wanted)
+    assert ([*rows[0]], [row["entities"] for row in rows]) == (["entities", "output"], wanted)
     assert wanted[2][-1]["end"] > 3 * 16
     response = post(json={"instances": TEXTS})
     assert [each["entities"] for each in response["results"]] == wanted
