@@ -49,6 +49,8 @@ ACTING_KEYS = {"deterministic", "max_idle_steps"}
 UNSCORED_KEYS = {"use", "blocks", "stages", "place", "priority", "agents", "optimizer", "balance"}
 UNSCORED_KEYS |= {"balance_version", "split_version", "revision"}
 UNSCORED_KEYS |= {"train", "jitter", "flip", "pretrained", "columns", "space_version"}
+# The digest of the images shows the effect of the first four, and a resume keeps the last.
+UNSCORED_KEYS |= {"layout", "test_layout", "label_column", "label_file", "pixel_range"}
 
 
 @contextmanager
@@ -198,6 +200,8 @@ def _settings(value: Any, key: str, job: Job) -> Iterator[tuple[str, Any]]:
         if isinstance(value, TaskSection) and value.data_paths:
             skipped.add("test")  # The same data may have moved.
             keys = dict(value)
+            if keys.get("group_by") is None:  # The run stays comparable to those without this key.
+                skipped.add("group_by")
             with suppress(JobError, OSError):  # The run reports files that cannot be read.
                 data = DataSource.of(keys.get("test") or keys["train"], job.root)
                 if isinstance(value, DetectionSpec):
