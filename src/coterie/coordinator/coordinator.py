@@ -21,6 +21,7 @@ from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.main_process import summary_notes
 from coterie.coordinator.message_handlers import handle_message
 from coterie.coordinator.rounds.cut_blocks import hold_rounds
+from coterie.coordinator.rounds.divergence import restore_divergence
 from coterie.coordinator.rounds.fill_queues import fill_queues
 from coterie.coordinator.rounds.receive_files import advance_uploads
 from coterie.coordinator.rounds.regroup import replace_server
@@ -94,7 +95,9 @@ class Coordinator(BaseCoordinator[Run]):
         self.batch_due_s: float | None = None  # when to call `end_batch` or `tick`
 
     def restore_agreements(self, past_events: Iterable[Mapping[str, Any]]) -> None:
-        restore_division(self.run, past_events)
+        agreed = [event for event in past_events if event["kind"] == "agreed"]
+        restore_division(self.run, agreed)
+        restore_divergence(self.run, agreed)
 
     def start(self, now_s: float) -> None:
         """Start the clock."""

@@ -25,6 +25,7 @@ from coterie.coordinator.decisions.replanning import (
 from coterie.coordinator.decisions.script_steps import is_at_barrier
 from coterie.coordinator.early_start import is_long_alone, may_skip_stragglers, start_early
 from coterie.coordinator.main_process import complete_output, lacks_final_files
+from coterie.coordinator.rounds.divergence import check_final_model, go_back_if_diverged
 from coterie.coordinator.rounds.evaluate_and_save import (
     end_epoch,
     evaluate,
@@ -316,6 +317,7 @@ def train_next_block(run: Run) -> Steps:
         yield from drain_rounds(run)
         yield from offer_next_epoch(run)  # agents finish their epoch before any of them is replaced
         return
+    go_back_if_diverged(run)
     if is_epoch_end_due(run):
         yield from evaluate(run)
         return
@@ -414,6 +416,7 @@ def save_final_state(run: Run) -> Generator[Wait, None, bool]:
     if membership.is_aborted:
         return False
     yield from take_last_loss(run)
+    check_final_model(run)
     request_checkpoint(run, is_final=not run.is_interrupted)
     results.keeps_final_state = run.job.script is not None
     yield Wait(

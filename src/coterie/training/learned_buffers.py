@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from coterie.machine.compute.host_copies import all_to_host, copy_from_host
 from coterie.training.checksums import checksums_by_key
+from coterie.training.outliers import buffers_weight
 
 SIZE_MODULUS = 1_000_003  # This prime keeps a sum of squared sizes exact in float64.
 
@@ -33,6 +34,7 @@ class LearnedBuffers:
         # A buffer is compared with its last mean, which is cheaper, or else with its checksum.
         self._means: dict[int, Tensor] = {}
         self._checksums: dict[int, bytes] = {}
+        self._agreed: dict[int, Tensor] = {}  # the last means, which outlast `_means`
         self.have_differed = False  # whether agents have changed a buffer in different ways
         self._sent: dict[int, Tensor] = {}  # this agent's values, until they have differed
 
@@ -69,15 +71,18 @@ class LearnedBuffers:
         ]
         self._sizes = [buffer.numel() for buffer in self._tensors(self.learned).values()]
 
-    def weighted(self, weight: float) -> Tensor:
+    def weighted(self, weight: float, is_judged: bool = False) -> Tensor:
         """Return the weight of each learned buffer, followed by all values times their weights.
 
         A buffer that is unchanged, resized or not finite has a weight of 0. The vector is float64,
-        so the mean of equal float32 values is exactly that value.
+        so the mean of equal float32 values is exactly that value. With `is_judged`, buffers that
+        have jumped count only if those of all agents have.
         """
         on_host = all_to_host([*self._tensors(self.learned).values()])
         buffers = dict(zip(self.learned, on_host, strict=True))
         checksums = checksums_by_key({k: v for k, v in buffers.items() if k not in self._means})
+        if is_judged:
+            weight *= buffers_weight(buffers, self._agreed)
         weights = []
         parts = []
         self._sent = {}
@@ -103,6 +108,7 @@ class LearnedBuffers:
                 if (own_N := self._sent.pop(index, None)) is not None:
                     self.have_differed |= not own_N.allclose(sum_N / weight, 1e-4, 1e-6)
                 self._means[index] = (sum_N / weight).view(buffer.shape).to(buffer.dtype)
+                self._agreed[index] = self._means[index]
                 copy_from_host(buffer, self._means[index])
 
     def _tensors(self, indices: Iterable[int]) -> dict[int, Tensor]:

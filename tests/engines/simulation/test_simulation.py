@@ -363,7 +363,7 @@ def test_non_finite_local_steps_are_not_shared() -> None:
 
     outcome = simulate(job(strategy="local-sgd(1)"), setup(wild), world("ab"))
     (error,) = of_kind(outcome, "error")
-    assert "The loss is nan" in error["text"]
+    assert "Lower the learning rate" in error["text"]
 
 
 @pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(3)"])

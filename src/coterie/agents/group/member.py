@@ -45,6 +45,7 @@ from coterie.training.checksums import digest_of
 from coterie.training.learned_buffers import LearnedBuffers
 from coterie.training.learner import ModelLearner, Remarks
 from coterie.training.optimizer_state import learning_rate_of
+from coterie.training.outliers import SizeHistory
 from coterie.training.round_vectors import RoundVectors
 from coterie.training.serialization import Concatenation, as_vector, state_parts
 from coterie.training.sketches import sketch_of
@@ -124,6 +125,7 @@ class GroupMember:
     last_valid_round: int = 0  # the last round of an earlier membership that is still valid
     server_params: ServerParams = field(default_factory=ServerParams)
     num_skipped_rounds: int = 0  # in a row, without a finite contribution
+    size_history: SizeHistory = field(default_factory=SizeHistory)
     connected_version: int = 0  # the membership in which GPUs were connected last
     committed_at_s: float | None = None
     file_sender: FileSender = field(default_factory=FileSender)
@@ -265,6 +267,7 @@ class GroupMember:
         if self.global_params_N is not None:
             self.learner.load_vector(self.global_params_N)
         self.strategy = strategy
+        self.size_history = SizeHistory()
         self.memory = ()
         self.global_params_N = None
         self.learner.abandon_send_buffers()

@@ -181,6 +181,7 @@ class RoundWork:
     batches: Batches = ()
     has_all_gradients: bool = False  # whether it is known that no parameter's gradient is missing
     skip_reason: str = ""  # why it contributes nothing
+    outlier_reason: str = ""  # why its update has lost most of its weight
     is_step_skipped: bool = False  # by a user's loop, on purpose
     missed_step_reason: str = ""  # why its fast-link group took a step without it
     excess_cost: float = 0.0  # see RoundReport

@@ -24,7 +24,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from coterie.agents.group import private_parameters, server_client
+from coterie.agents.group import judging, private_parameters, server_client
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.recovery import wait_for_membership
 from coterie.agents.group.rollouts import share_rollout
@@ -57,6 +57,7 @@ from coterie.sync.collective_ops import Collective
 from coterie.sync.exchange import NoContributions, Reduce, RoundContext, SyncResult
 from coterie.sync.groups import Islands, Pipeline
 from coterie.sync.strategy import LocalContribution, Memories
+from coterie.training.outliers import largest_value
 from coterie.training.parameter_vector import (
     clear_marks,
     mark_missing,
@@ -128,15 +129,15 @@ def synchronize(member: GroupMember) -> EffectGenerator[None]:
             committed.
     """
     assert member.pending is not None
-    contribution = member.pending.contribution
     began_s = yield HOST_TIME
-    agreed, memory = yield from exchange(member, member.pending)
+    agreed, memory = yield from _exchange_without_outliers(member, member.pending)
+    contribution = member.pending.contribution
     abort = yield from _confirm_result(member)
     contribution.work.exchange_s += (yield HOST_TIME) - began_s
     if member.path.computation is not Computation.PIPELINE:  # it trains on its spares' samples too
         counted = tuple(name for name in member.cohort if agreed.weights.get(name, 0.0) > 0)
         member.cohort = counted or member.cohort
-    if not agreed.weights.get(member.name, 0.0) > 0:
+    if contribution.work.outlier_reason or not agreed.weights.get(member.name, 0.0) > 0:
         memory = member.active_strategy.memory_if_uncounted(member.memory, memory, contribution.ctx)
     yield from member.pending.commit(member, contribution, agreed, memory)
     yield from _after_commit(member, contribution.work, abort)
@@ -480,6 +481,27 @@ def exchange(member: GroupMember, pending: PendingSync) -> EffectGenerator[Agree
     return SyncResult(nothing_K, dict.fromkeys(member.cohort, 0.0)), member.memory
 
 
+def _exchange_without_outliers(
+    member: GroupMember, pending: PendingSync
+) -> EffectGenerator[Agreement]:
+    """Exchange, and do so again with less weight for any update that proves to be an outlier."""
+    agreed, memory = yield from exchange(member, pending)
+    if not judging.is_judged(member):
+        return agreed, memory
+    own = pending.contribution
+    parts = judging.update_parts(member, own, agreed.vector_K)
+    size = float(largest_value(agreed.vector_K))
+    verdict = yield from judging.find_outliers(member, own.work, size, parts)
+    if verdict is None:
+        return agreed, memory
+    del agreed, memory  # Each may be as large as the model.
+    if verdict.reason and not own.work.outlier_reason:  # An abort may have repeated the verdict.
+        own.work.outlier_reason = verdict.reason
+        factor = verdict.factors[member.membership.members.index(member.name)]
+        pending.contribution = replace(own, weight=own.weight * factor)
+    return (yield from exchange(member, pending))
+
+
 def build_collective(member: GroupMember, contribution: Contribution) -> Collective[Agreement]:
     """Build the peer-to-peer exchange. It may run in a thread, so the cohort is read beforehand."""
     grouping = member.active_strategy.worker_grouping
@@ -646,6 +668,7 @@ def finish_round(member: GroupMember, work: RoundWork, began_s: float) -> Effect
     member.committed_at_s = now_s
     member.aborted_at_s = None
     report.add_round(work, member.cohort)
+    yield from _record_verdict(member, work)
     if work.round == member.digest_round:
         report.digest = member.digest()
         report.sketch = None
@@ -657,6 +680,20 @@ def finish_round(member: GroupMember, work: RoundWork, began_s: float) -> Effect
     is_due = now_s > member.report_due_s(work.round) or work.round in member.report_rounds
     if is_due or report.gap_s:
         yield from member.send_report()
+
+
+def _record_verdict(member: GroupMember, work: RoundWork) -> EffectGenerator[None]:
+    """Report an outlier, whose local steps have also spoiled the optimizer's state."""
+    history = member.size_history
+    history.num_steps += work.num_steps
+    if not work.outlier_reason:
+        history.num_outliers = 0 if work.num_samples else history.num_outliers
+        return
+    history.num_outliers += 1
+    if member.active_strategy.has_local_steps:
+        member.learner.reset_optimizer()
+    reason, num = work.outlier_reason, history.num_outliers
+    yield effects.SendMessage(RoundSkipped(round=work.round, reason=reason, num_in_a_row=num))
 
 
 def _after_commit(
@@ -708,7 +745,7 @@ def _step_on_streamed_mean(
 ) -> EffectGenerator[Tensor | Outcome]:
     """All-reduce the gradient in buckets during the backward pass, and step on the mean.
 
-    If the sum is aborted or not finite, this agent's own gradient takes the general path instead.
+    If the sum is aborted or unsound, this agent's own gradient takes the general path instead.
     """
     learner = member.learner
     shares = work.shares
@@ -732,12 +769,12 @@ def _step_on_streamed_mean(
         )
     except Aborted:  # before the backward pass began
         return (yield from _compute_gradient(member, work))
-    is_agreed = is_complete and math.isfinite(mean_N.sum())
+    work.loss_sum = loss * len(batch)
+    is_agreed = is_complete and (yield from _is_sound(member, work, mean_N))
     abort = None
     if is_agreed:
         abort = yield from _confirm_result(member)
     now_s = yield HOST_TIME
-    work.loss_sum = loss * len(batch)
     work.exchange_s = now_s - began_s - computed_s
     if is_agreed:
         member.cohort = counted
@@ -754,6 +791,20 @@ def _step_on_streamed_mean(
     yield from finish_round(member, work, now_s)
     yield from _after_commit(member, work, abort)
     return Outcome.COMMITTED
+
+
+def _is_sound(member: GroupMember, work: RoundWork, mean_N: Tensor) -> EffectGenerator[bool]:
+    """Return whether a streamed mean is finite and includes no outlier."""
+    if not judging.is_judged(member):
+        return math.isfinite(mean_N.sum())
+    size = float(largest_value(mean_N))
+    if not math.isfinite(size):
+        return False
+    parts = member.learner.trained.gradient_runs()
+    try:
+        return (yield from judging.find_outliers(member, work, size, parts)) is None
+    except Aborted:
+        return False
 
 
 def _own_gradient(member: GroupMember) -> Tensor:
@@ -810,7 +861,8 @@ def average_buffers(member: GroupMember, work: RoundWork) -> effects.EffectGener
         weight = work.shares.sample_weights.get(member.name, 0.0)
         if not member.repeats_aborted_steps:
             weight = max(1.0, weight)  # a pipeline's stage may have no samples of its own
-        buffers.load_means((yield effects.AllReduce(buffers.weighted(weight))))
+        weighted = buffers.weighted(weight, member.membership.judges_updates)
+        buffers.load_means((yield effects.AllReduce(weighted)))
 
 
 def update_norms(
@@ -836,10 +888,8 @@ def update_norms(
     parts: Iterable[tuple[slice, Tensor]]
     if own is None:
         parts = member.learner.trained.gradient_runs()
-    elif own.missing is not None and strategy.codec is not None:
-        parts = strategy.codec.decode_slices(own.payload, agreed_K, own.ctx)
     else:
-        parts = [(slice(None), fragments.take(own.update_N, layout, shared))]
+        parts = judging.update_parts(member, own, agreed_K)
     dots = [each.dot(other) for where, each in parts for other in (each, agreed_K[where])]
     if dots:
         square, product = torch.stack(dots).view(-1, 2).sum(0)

@@ -25,6 +25,7 @@ from coterie.leases import Span, merge_spans
 from coterie.machine.compute.host_copies import HostCopy
 from coterie.sync.parser import parse
 from coterie.training.checksums import digest_of
+from coterie.training.outliers import buffers_weight
 from coterie.training.sketches import sketch_of
 from coterie.transport.control.timed_messages import EndRound, TrainedEpoch
 
@@ -34,7 +35,7 @@ class _Tally(NamedTuple):
 
     weights: dict[str, float]
     trained: tuple[TrainedEpoch, ...]
-    changed_MB: Tensor  # whether an agent sends a buffer
+    changed_MB: Tensor  # the factor of an agent's weight for a buffer, or 0 if it sends none
     have_all_failed: bool
 
 
@@ -73,6 +74,7 @@ class TimedExchange:
     def __init__(self, member: GroupMember, queue: StepQueue, order: EndRound) -> None:
         self.order = order
         self.failure = queue.failure
+        self.outlier_reason = ""
         self.steps = list(queue.taken)
         self.sent_buffers = queue.buffers.changed()
         self.local_values = queue.local.copy_for_round()
@@ -81,6 +83,8 @@ class TimedExchange:
         self._members = member.membership.members
         self._spans = member.learner.trained.spans
         self._vectors = member.vectors
+        self._history = member.size_history
+        self._is_judged = member.membership.judges_updates and len(self._members) > 1
         self._global_buffers = dict(queue.buffers.values)
         shares = RoundShares(self._members, dict.fromkeys(self._members, NO_LEASE), {})
         ctx = member.step_context(order.last_round, shares)
@@ -123,16 +127,26 @@ class TimedExchange:
             losses[step.data_epoch] += step.loss_sum
         rows = [(epoch, *span) for epoch in epochs for span in merge_spans(spans[epoch])]
         weight = 0.0
-        changed_B = [False] * len(self._global_buffers)
+        changed_B = [0.0] * len(self._global_buffers)
         if self.steps:
             weight = max(MIN_WEIGHT, sum(step.weight for step in self.steps))
             weight *= self.order.trust.get(self._name, 1.0)
+            factor = 1.0
+            if self._is_judged:
+                factor = buffers_weight(self.sent_buffers, self._global_buffers)
             for index, values in self.sent_buffers.items():
-                changed_B[index] = bool(values.isfinite().all())
+                changed_B[index] = factor if values.isfinite().all() else 0.0
 
-        header = [len(rows), weight, bool(self.failure), *losses.values(), *changed_B]
-        headers = torch.stack((yield effects.AllGather(torch.tensor(header, dtype=torch.float64))))
+        figures = [len(rows), weight, bool(self.failure), *losses.values(), *changed_B]
+        header = torch.cat([torch.tensor(figures, dtype=torch.float64), self._describe_sizes()])
+        gathered = torch.stack((yield effects.AllGather(header)))
+        headers, sizes = gathered.tensor_split([len(figures)], dim=1)
         counts_M, weights_M, failed_M = headers[:, :3].T
+        if self._is_judged:
+            verdict = self._history.judge(sizes, self._members.index(self._name))
+            weights_M = weights_M * weights_M.new_tensor(verdict.factors)
+            self.outlier_reason = verdict.reason
+            self.update.is_outlier = bool(verdict.reason)
         padding = [(0, 0, 0)] * (max(1, int(counts_M.max())) - len(rows))
         tables = yield effects.AllGather(torch.tensor(rows + padding).flatten())
 
@@ -145,6 +159,13 @@ class TimedExchange:
         weights = dict(zip(self._members, weights_M.tolist(), strict=True))
         changed_MB = headers[:, 3 + len(epochs) :]
         return _Tally(weights, tuple(trained.values()), changed_MB, bool(failed_M.all()))
+
+    def _describe_sizes(self) -> Tensor:
+        if not self._is_judged:
+            return torch.zeros(0, dtype=torch.float64)
+        num_samples = sum(step.num_samples for step in self.steps)
+        loss = sum(step.loss_sum for step in self.steps) / max(1, num_samples)
+        return self._history.describe(self.update.size, loss, num_samples, len(self.steps))
 
     def _average_buffers(self, tally: _Tally) -> EffectGenerator[dict[int, Tensor]]:
         """Average the changed buffers. A counter comes from the agent that has trained most."""

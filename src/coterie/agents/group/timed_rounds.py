@@ -56,14 +56,16 @@ def _commit(
     del queue.taken[: len(exchange.steps)]
     exchange.update.commit(member, keeps_steps=bool(queue.taken))
     queue.buffers.commit(result.buffers, exchange.sent_buffers)
-    if not exchange.failure:
+    is_spoiled = bool(exchange.failure or exchange.outlier_reason)
+    if not is_spoiled:
         queue.local.committed = exchange.local_values
     queue.schedule.commit(*_progress_after(order, result))
     member.committed_round = order.last_round
     member.last_result = NO_RESULT
-    if order.is_last or exchange.failure or not queue.id:
+    if order.is_last or is_spoiled or not queue.id:
         member.close_queue()
-    if exchange.failure:
+    member.size_history.num_steps += len(exchange.steps)
+    if is_spoiled:
         yield from _report_failure(member, exchange, result)
     elif exchange.steps:
         member.num_skipped_rounds = 0
@@ -104,14 +106,15 @@ def _progress_after(order: EndRound, result: TimedResult) -> tuple[int, int]:
 def _report_failure(
     member: GroupMember, exchange: TimedExchange, result: TimedResult
 ) -> EffectGenerator[None]:
-    """Report values that are not finite, and end the run if no other agent can train either."""
+    """Report an outlier or values that are not finite. End the run if no agent can train."""
     member.learner.reset_optimizer()
     member.num_skipped_rounds += 1
     num = member.num_skipped_rounds
     if result.have_all_failed or (not exchange.update.is_averaged and num > 1):
         raise TrainingError(exchange.failure)
+    reason = exchange.failure or exchange.outlier_reason
     yield effects.SendMessage(
-        RoundSkipped(round=member.committed_round, reason=exchange.failure, num_in_a_row=num)
+        RoundSkipped(round=member.committed_round, reason=reason, num_in_a_row=num)
     )
 
 

@@ -21,11 +21,11 @@ from coterie.errors import TrainingError
 from coterie.machine.compute.host_copies import to_device
 from coterie.sync import large_vectors
 from coterie.sync.codecs import ErrorFeedback, Int4
-from coterie.sync.codecs.base import all_finite
 from coterie.sync.collective_ops import AllGather, AllReduce, AllToAll, Collective
 from coterie.sync.exchange import RoundContext
 from coterie.sync.outer_optimizers import Outer
 from coterie.sync.strategy import LocalContribution, Memories, Strategy
+from coterie.training.outliers import largest_value
 from coterie.training.round_vectors import CPU
 from coterie.types import Message, StepContext
 
@@ -55,7 +55,9 @@ class TimedUpdate:
 
     def __init__(self, member: GroupMember, strategy: Strategy, ctx: StepContext) -> None:
         self.is_averaged = False
+        self.is_outlier = False  # If so, the error of its encoding must not enter the next round.
         self.products = torch.zeros(3)  # see UpdateNorms
+        self._sizes: list[Tensor] = []  # the largest value of each encoded slab
         self._strategy = strategy
         self._ctx = ctx
         self._name = member.name
@@ -74,10 +76,18 @@ class TimedUpdate:
         self._sent_N = self._take("local")  # It ends as the new global parameters minus these.
         self._vectors.run(partial(member.learner.trained.copy_values, self._sent_N))
 
+    @property
+    def size(self) -> float:
+        """The largest value of the encoded update."""
+        # A round that has run out of memory has continued on the CPU.
+        sizes = [each.to(self._sizes[-1].device) for each in self._sizes]
+        return float(torch.stack(sizes).max()) if sizes else 0.0
+
     def encode(self, has_steps: bool) -> bool:
         """Prepare the payload, and return False if the steps are not finite and must not count."""
         update_N = torch.sub(self._global_N, self._sent_N, out=self.next_global_N)
-        is_finite = not has_steps or all_finite(update_N)
+        self._sizes = [largest_value(update_N)]
+        is_finite = not has_steps or math.isfinite(self.size)
         if not (has_steps and is_finite):
             update_N.zero_()
         self._payload, self._next_memory = self._strategy.encode(
@@ -95,7 +105,7 @@ class TimedUpdate:
             strategy, message, self._next_memory, context, self._layout
         )
         self.products = _products(update_N, agreed.vector_K)
-        if not message.weight:
+        if self.is_outlier or not message.weight:
             memory = strategy.memory_if_uncounted(self._memory, memory, ctx)
         if large_vectors.applies_in_place(strategy, self._layout):
             if isinstance(momentum_N := memory[-1], Tensor):
@@ -194,7 +204,8 @@ class DenseUpdate(_SlabUpdate):
             self._payload[where] = self._global_N[where] - self._sent_N[where]
 
         self._for_slabs(subtract, self._layout.size if has_steps else 0)
-        return not has_steps or all_finite(self._payload)
+        self._sizes = [largest_value(self._payload)] if has_steps else []
+        return all(map(math.isfinite, self._sizes))
 
     def average(self, weights: Mapping[str, float]) -> Collective[None]:
         share = weights[self._name] / math.fsum(weights.values())
@@ -239,6 +250,7 @@ class QuantisedUpdate(_SlabUpdate):
         def encode_slab(where: slice) -> None:
             into_N = self._next_residual_N if self._has_feedback else self.next_global_N
             wanted_S = torch.sub(self._global_N[where], self._sent_N[where], out=into_N[where])
+            self._sizes.append(largest_value(wanted_S))
             if self._has_feedback:
                 wanted_S.add_(self._memory[1][0][where])
             self._encode_rows(wanted_S, self._payload[self._rows(where)], self._has_feedback)
@@ -272,7 +284,7 @@ class QuantisedUpdate(_SlabUpdate):
             self._take_outer_step(lambda where: self._decode_rows(agreed_1RY, where)[0])
         else:
             self._take_outer_step(mean_of)
-        if self._has_feedback and weights[self._name]:
+        if self._has_feedback and weights[self._name] and not self.is_outlier:
             self._spare["residual"], codec_memory = self._memory[1]
             timed, _, *later = self._next_memory
             self._next_memory = (timed, (self._next_residual_N, codec_memory), *later)

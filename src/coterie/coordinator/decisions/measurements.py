@@ -57,6 +57,8 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
             run.progress.add_loss(report.loss, report.num_samples, report.last_round)
         run.progress.learning_rate = report.learning_rate
         run.measurements.efficiency.add_loss(report.loss, report.num_samples)
+        if run.has_plain_loss:
+            run.progress.loss_watch.add(report.loss, run.progress.ledger.num_steps)
     if name in run.membership.members:
         run.membership.members[name].data_s = report.data_s
         run.membership.members[name].keeps_samples = report.keeps_samples

@@ -299,6 +299,8 @@ def is_save_due(run: Run) -> bool:
         return False
     if run.is_save_requested:
         return True
+    if run.progress.loss_watch.num_high:  # A diverged model must not replace a good checkpoint.
+        return False
     since_s = run.now_s - results.last_saved_s
     if run.job.checkpoint_every_s != "auto":
         return since_s >= run.job.checkpoint_every_s

@@ -161,6 +161,7 @@ def _next_group(
         strategy=strategy_text if server else "",
         last_issued_round=run.progress.ledger.next_round - 1,
         needs_equal_optimizers=must_sync,
+        judges_updates=run.has_plain_loss and not (run.job.exact or run.job.has_owners),
         agreeing=() if must_sync else tuple(sorted(membership.checks.agreeing)),
         at_once=at_once,
         discards_work=at_once and not _can_finish_round(run, len(members)),

@@ -10,6 +10,7 @@ from typing import Any
 
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.collected_values import CollectedValues
+from coterie.coordinator.state.loss_watch import LossWatch
 from coterie.coordinator.state.queues import Queues
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.state.shown_output import ShownOutput
@@ -76,6 +77,7 @@ class TrainingProgress:
         self.reported_rounds: dict[str, int] = {}  # the newest one, by member
         self.last_cohort: tuple[str, ...] = ()  # the members of the newest reported round
         self.recent_loss = RecentLoss()
+        self.loss_watch = LossWatch()
         self.learning_rate: float | None = None  # from the newest report
         self.loss_sum, self.num_loss_samples = 0.0, 0  # in the current epoch
         self._timed_losses: dict[int, tuple[float, int]] = {}  # the same of timed rounds, by epoch

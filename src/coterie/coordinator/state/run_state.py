@@ -81,6 +81,12 @@ class Run(BaseRun):
         return next((m.ready.simulator for m in self.membership.members.values() if m.ready), None)
 
     @property
+    def has_plain_loss(self) -> bool:
+        """Whether Coterie minimises a loss on stored samples, so that a jump in it is harmful."""
+        ready = next((m.ready for m in self.membership.members.values() if m.ready), None)
+        return self.job.script is None and ready is not None and not ready.needs_closure
+
+    @property
     def shares_rollouts(self) -> bool:
         """Whether the agents collect each rollout together, and one of them trains on it."""
         is_free = self.planning.requested_strategy is None

@@ -153,6 +153,8 @@ class CoordinatorProcess:
                 self.coordinator.restore_agreements(log)
             else:  # The user may have changed the script before a resume, so it is checked anew.
                 self.coordinator.restore_agreements(past_events or filter(is_log_version, log))
+        else:
+            self.coordinator.restore_agreements(past_events)
         self._is_terminated = False
         self._will_restart = False  # if so, remote agents reconnect with the same keys
         self._parameter_server = ServerProcess(

@@ -1075,7 +1075,7 @@ class MainProcessStays(Record, kind="main_process_stays"):
 
 
 class Agreed(Record, kind="agreed"):
-    """The scripts of all agents have agreed on a value."""
+    """The run has settled on a value, which also holds after a restart."""
 
     key: str
     """The name of the value."""

@@ -579,6 +579,7 @@ class Membership(WireMessage):
     shapes: tuple[tuple[int, ...], ...] = ()
     strategy: str = ""  # the strategy that the server runs
     needs_equal_optimizers: bool = False  # true if all agents step on the same gradient
+    judges_updates: bool = False  # whether an update may lose its weight for being an outlier
     last_issued_round: int = 0  # A server that started later has not seen this round.
     at_once: bool = False
     discards_work: bool = False  # whether the receiver discards its unfinished rounds

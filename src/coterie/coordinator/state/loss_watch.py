@@ -1,0 +1,35 @@
+"""Tells from the reported training losses whether the model has diverged."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+MAX_LOSS_RATIO = 100.0  # to the first loss
+
+
+@dataclass
+class LossWatch:
+    """Counts the latest reports whose loss is far above the first one.
+
+    >>> watch = LossWatch()
+    >>> for step, loss in enumerate((2.0, 900.0, 1.0, 1e4, 1e9)):
+    ...     watch.add(loss, step)
+    >>> watch.limit, watch.num_high, watch.first_high_step
+    (200.0, 2, 3)
+    """
+
+    limit: float = math.inf
+    num_high: int = 0
+    first_high_step: int = 0  # of the latest such reports
+    highest_loss: float = 0.0
+    has_gone_back: bool = False  # to a checkpoint, after an earlier divergence
+
+    def add(self, loss: float, step: int) -> None:
+        """Record the mean loss of an agent's report."""
+        if self.limit == math.inf:  # A trained model may start near zero.
+            self.limit = MAX_LOSS_RATIO * max(1.0, abs(loss))
+        if loss > self.limit and not self.num_high:
+            self.first_high_step = step
+        self.num_high = self.num_high + 1 if loss > self.limit else 0
+        self.highest_loss = max(self.highest_loss, loss)
