@@ -27,7 +27,7 @@ from coterie.errors import JobError
 from coterie.machine.compute.torch_device import move_tensor
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.table_factors import Factors
-from coterie.tasks.text_groups import encode_texts, text_lengths
+from coterie.tasks.text_groups import encode_texts, text_lengths, without_padding
 
 WORD_DROPOUT, NOISE_STD = 0.1, 0.4  # Both keep a network from memorising rows by their rare words.
 
@@ -42,6 +42,7 @@ class HashedBag(nn.Module):
         nn.init.zeros_(self.embedding.weight)  # A bucket that is never trained adds no noise.
 
     def forward(self, tokens_BT: Tensor) -> Tensor:
+        tokens_BT = without_padding(tokens_BT)
         vectors_BTE: Tensor = self.embedding(tokens_BT.clamp(min=0))
         mask_BT = (tokens_BT >= 0).to(vectors_BTE.dtype)
         weights_BT: Tensor = self.dropout(mask_BT) / mask_BT.sum(1, True).clamp(min=1).sqrt()

@@ -65,6 +65,15 @@ def text_lengths(tokens_BT: Tensor) -> list[int]:
     return torch.cat(parts).clamp(min=1).tolist()
 
 
+def without_padding(tokens_BT: Tensor) -> Tensor:
+    """Remove the columns that no text reaches. A GPU would lose more by waiting for the lengths."""
+    if _is_traced(tokens_BT) or not tokens_BT.is_cpu or not len(tokens_BT):
+        return tokens_BT
+    if torch.func.debug_unwrap(tokens_BT) is not tokens_BT:  # `vmap` needs one shape for all.
+        return tokens_BT
+    return tokens_BT[:, : max(1, int((tokens_BT.amax(0) >= 0).sum()))]
+
+
 def encode_texts(
     encoder: Any,
     tokens_BT: Tensor,

@@ -46,7 +46,7 @@ from coterie.data.features.leaks import (
 from coterie.data.features.missing_marks import fit_marks, note_marks
 from coterie.data.features.table_split import LabelledRows, Split
 from coterie.data.features.tags import find_combination
-from coterie.data.features.text_tokens import needs_subwords, split_words
+from coterie.data.features.text_tokens import MAX_TOKENS, needs_subwords, split_words, text_width
 from coterie.data.tables.column import Column
 from coterie.data.tables.csv_table import CsvTable, find_columns
 from coterie.errors import JobError
@@ -66,7 +66,7 @@ MAX_NUMERIC_CLASSES = 20
 MAX_CATEGORY_CHARS = 100
 MIN_LONG_CODE = 1e7  # Ten digits may start with zeros.
 OUTLIER_IQRS = 3  # An outlier lies this many interquartile ranges beyond the nearer quartile.
-MIN_TOKENS, MAX_TOKENS = 32, 512
+MIN_WORD_LIMIT = 512  # New texts may be much longer than those of the training data.
 BUCKETS_PER_VALUE = 8
 MIN_BUCKETS = 1 << 10
 MAX_BUCKETS = 1 << 16
@@ -403,12 +403,13 @@ def _fit_text(cells: Column) -> dict[str, Any] | str:
         return CONSTANT
     subwords = needs_subwords(sample)
     texts = [split_words(cell, subwords) for cell in sample]
-    length = np.quantile([len(words) for words in texts], 0.99)
+    lengths = [len(words) for words in texts]
+    limit = _power_of_two(max(lengths), MIN_WORD_LIMIT, MAX_TOKENS)
     # By Heaps' law, a vocabulary grows with about the square root of the amount of text.
     num_words = len({word for words in texts for word in words}) * (len(cells) / len(texts)) ** 0.5
     return {
         "buckets": _power_of_two(BUCKETS_PER_VALUE * num_words, MIN_BUCKETS, MAX_BUCKETS),
-        "max_tokens": _power_of_two(length, MIN_TOKENS, MAX_TOKENS),
+        "max_tokens": text_width(lengths, len(cells), limit),
         **({"subwords": True} if subwords else {}),
     }
 

@@ -6,6 +6,7 @@ Stored weights depend on how words are split and hashed, so neither may change.
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 import unicodedata
 import zlib
@@ -13,6 +14,8 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
+
+import numpy as np
 
 from coterie.data.features.text_tokenizer import TextTokenizer
 from coterie.data.pretrained.loading import load_tokenizer
@@ -23,6 +26,9 @@ HASHES_PER_CATEGORY = 4  # Two categories almost never collide in all of them.
 SUBWORD_SIZES = 3, 4
 FOREIGN_SHARE = 0.2
 START_CHARS = 50_000
+MAX_TOKENS = 8192  # of a text
+MAX_STORED_TOKENS = 1 << 26  # of a column, in 256 MB
+WIDTH_STEP = 32
 # Thai, Lao, Burmese, Khmer, Japanese and Chinese have no spaces between words.
 UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
 _MARKS = "\u0300-\u036f\u0591-\u05c7\u064b-\u065f\u0900-\u0963\u0981-\u0dff"  # `\w` omits these.
@@ -74,6 +80,19 @@ def needs_subwords(texts: Sequence[str]) -> bool:
 def count_words(text: str) -> float:
     """Estimate the number of words. A code such as A-17/B is a single word."""
     return len(text.split()) + len(_PAIR.findall(text)) / 2
+
+
+def text_width(lengths: Sequence[int], num_rows: int, limit: int) -> int:
+    """Return how many tokens of a text are read: up to the model's limit, if the rows then fit.
+
+    Rows are stored with padding. In a large table, they are only as wide as 99% of its texts need.
+
+    >>> text_width([20, 40], 1_000, limit=512), text_width([20, 40], 5_000_000, limit=512)
+    (512, 64)
+    """
+    needed = max(float(np.quantile(lengths, 0.99)), 1.0)
+    width = max(math.ceil(needed / WIDTH_STEP), MAX_STORED_TOKENS // num_rows // WIDTH_STEP)
+    return min(WIDTH_STEP * width, limit, MAX_TOKENS)
 
 
 def hash_words(text: str, num_buckets: int, max_tokens: int, subwords: bool = False) -> list[int]:

@@ -8,19 +8,16 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from coterie.config.column_spec import ColumnSpec
 from coterie.data.features.column_cells import sample_cells
 from coterie.data.features.column_dates import ORDER_NAMES
-from coterie.data.features.text_tokens import pretrained_tokenizer
+from coterie.data.features.text_tokens import pretrained_tokenizer, text_width
 from coterie.data.tables.csv_table import MAX_LISTED_COLUMNS, CsvTable, list_columns
 from coterie.errors import JobError
 from coterie.runs.log.event_text import aligned, join_some, printable
 
 ENCODER_BATCH = 16
 ENCODER_STEPS = 300
-MAX_ENCODER_TOKENS = 512
 MANY_CLASSES = 8
 WIDE_EMBEDDING = 64
 LINEAR_RATE = 0.004
@@ -108,14 +105,11 @@ def with_encoder(
         limit = max_encoder_tokens(load_encoder(name, ".", False))
     if max_tokens and max_tokens > limit:
         raise JobError(f"The model reads at most {limit} tokens. Lower --max-length.")
-    limit = min(MAX_ENCODER_TOKENS, limit)
     tokenize = pretrained_tokenizer(name, ".")
     assert tokenize is not None
     for column in texts:
         lengths = [*map(len, tokenize(sample_cells(table.cells(column["name"])), limit))]
-        column["max_tokens"] = max_tokens or min(
-            limit, 32 * math.ceil(np.quantile(lengths, 0.99) / 32)
-        )
+        column["max_tokens"] = max_tokens or text_width(lengths, len(table.rows), limit)
         del column["buckets"]
         column.pop("subwords", None)
     if all(column["type"] in ("text", "ignored") for column in columns):
