@@ -15,6 +15,7 @@ from coterie.launch.inference.chat import ChatSettings, open_conversation
 from coterie.launch.options import checked_options
 from coterie.llm.chat.chat_template import check_text
 from coterie.llm.chat.history import checked_history
+from coterie.llm.responses.events import ResponseText
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.folder.run_argument import Run, name_of_argument
 from coterie.serving.models.language_model import LanguageModel
@@ -63,7 +64,8 @@ def generate(model: Run, prompt: Any, **options: Unpack[Options]) -> str | list[
             to 1,024 tokens greedily.
 
     Returns:
-        The response, or a list of responses. A warning reports responses that were cut off.
+        The response, or a list of responses. Each has a `finish_reason`, which is `length` if it
+        was cut off.
 
     Raises:
         JobError: If a prompt or an option is invalid, or the model cannot generate text.
@@ -117,10 +119,11 @@ def _respond(model: LanguageModel, prompts: Sequence[Prompt], settings: ChatSett
             "`context` to allow longer ones.",
             stacklevel=3,
         )
-    texts = [model.parse(*each).text for each in zip(requests, responses, strict=True)]
-    return [
-        text
-        if request.prefill or (isinstance(each, str) and not model.applies_template)
-        else text.lstrip()
-        for each, request, text in zip(prompts, requests, texts, strict=True)
-    ]
+    marked: list[str] = []
+    for prompt, request, outputs in zip(prompts, requests, responses, strict=True):
+        text = model.parse(request, outputs).text
+        continues = request.prefill or (isinstance(prompt, str) and not model.applies_template)
+        marked.append(
+            ResponseText.of(text if continues else text.lstrip(), outputs[-1].finish_reason)
+        )
+    return marked

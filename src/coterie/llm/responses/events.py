@@ -64,6 +64,19 @@ class Parsed(NamedTuple):
     calls: list[ToolCall]
 
 
+class ResponseText(str):
+    """The text of a response. Its `finish_reason` is `length` if it was cut off, or else `stop`."""
+
+    finish_reason: str
+
+    @classmethod
+    def of(cls, text: str, finish_reason: str | None) -> ResponseText:
+        """Return a text that knows why it ends."""
+        marked = cls(text)
+        marked.finish_reason = finish_reason or "stop"
+        return marked
+
+
 def collect(events: Iterable[Event]) -> Parsed:
     """Add up the events of a response.
 

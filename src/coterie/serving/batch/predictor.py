@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from coterie.data.samples.arrays import as_objects
 from coterie.debug_log import log_fallback
 from coterie.errors import JobError, quoted
 from coterie.machine.compute.device_failure import has_device_failed
@@ -21,8 +22,9 @@ from coterie.serving.batch.responder import Responder
 from coterie.serving.inputs.input_forms import input_forms
 from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor, require_preprocessing
 from coterie.serving.inputs.text_batches import GPU_TOKENS, batches_by_length, text_batches
+from coterie.serving.models.huggingface import TextGenerator
 from coterie.serving.models.language_model import LanguageModel
-from coterie.serving.models.model import EMBEDDING, NOTICE, SPEECH, Arrays
+from coterie.serving.models.model import CUT_OFF, EMBEDDING, NOTICE, SPEECH, Arrays
 from coterie.serving.models.results_model import with_results
 from coterie.serving.rows import batching_warning, predict_rows
 from coterie.tasks.host_inputs import takes_host_inputs
@@ -165,7 +167,11 @@ class Predictor:
             preprocessing = replace(model.preprocessing, prepare=lambda _: tensor)
         if preprocessing is not None:
             model = with_results(replace(self._plain, preprocessing=preprocessing))
-        return predict_rows(model, inputs)
+        outputs = predict_rows(model, inputs)
+        if isinstance(self._plain, TextGenerator) and NOTICE in outputs:
+            reasons = ("length" if CUT_OFF in each else "stop" for each in outputs[NOTICE])
+            return {**outputs, messages.FINISH_REASON: as_objects(reasons)}
+        return outputs
 
 
 def _as_parts(rows: Sequence[Arrays | str]) -> Iterator[Part]:

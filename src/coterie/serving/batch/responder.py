@@ -38,8 +38,8 @@ class Responder:
         self._order = order
         self._engine: AsyncEngine | None = None
         options = {"has_one_client": True, "num_replicas": num_replicas}
-        generates = isinstance(model, LanguageModel) and order.generates
-        if generates and not model.start_engine(MAX_RUNNING, **options):
+        self._generates = isinstance(model, LanguageModel) and order.generates
+        if self._generates and not model.start_engine(MAX_RUNNING, **options):
             self._engine = AsyncEngine(model, MAX_WAIT_S, lambda is_hung: None)
         is_greedy = not order.sampling and order.schema is None
         if not (is_greedy or self._engine):
@@ -55,7 +55,7 @@ class Responder:
             self._engine.close()
 
     def accepts(self, inputs: Arrays) -> bool:
-        return CHAT in inputs or REQUEST in inputs or (INPUT in inputs and self._uses_engine)
+        return CHAT in inputs or REQUEST in inputs or (INPUT in inputs and self._generates)
 
     async def respond(self, start: int, inputs: Arrays) -> list[Arrays | str]:
         """Return the outputs or the error of each row."""
@@ -96,10 +96,11 @@ class Responder:
                 parsed = model.reader(request, is_json=True).read(outputs)
         else:
             (parsed,) = model.respond([request])
+            reason = parsed.text.finish_reason
         text = parsed.text.removeprefix(" " * (is_chat and model.starts_with_space))
         has_thought = model.separates_reasoning and isinstance(cell, list)
         thought = {"reasoning": parsed.reasoning} if has_thought else {}
-        return {OUTPUT: text, **thought} | ({FINISH_REASON: reason} if self._uses_engine else {})
+        return {OUTPUT: str(text), **thought, FINISH_REASON: reason}
 
     def _request(self, cell: Any) -> tuple[Request, bool]:
         """Return a row's request, and whether it has the chat template."""

@@ -97,8 +97,6 @@ class Results:
             return {name: columns[name] for name in names}
         if self._id_hides_field:
             columns.pop(self.id_column, None)
-        if self.suffix == ".csv" and model.is_language_model:  # `--outputs` can add this column.
-            columns.pop(FINISH_REASON, None)
         return columns
 
     def _columns(self, start: int, part: Part) -> dict[str, Any]:

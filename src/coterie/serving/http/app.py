@@ -212,7 +212,8 @@ class ServingApp:
         try:
             engine: AsyncEngine | None = getattr(model, "async_engine", None)
             if engine and (requests := await asyncio.to_thread(model.text_requests, inputs)):
-                outputs: Outputs = model.text_outputs(await engine.generate_texts(model, requests))
+                texts = await engine.generate_texts(model, requests)
+                outputs: Outputs = model.text_outputs(texts) | model.cut_off_notices(texts)
                 return outputs
             return await self._batcher.predict(model, inputs)
         except asyncio.CancelledError:

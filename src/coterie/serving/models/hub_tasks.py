@@ -30,7 +30,7 @@ from coterie.serving.inputs.read_ahead import Decode, decoded
 from coterie.serving.loading.load import say_once
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
-from coterie.serving.models.model import NOTICE, RERANKING, SPEECH, Arrays
+from coterie.serving.models.model import CUT_OFF, NOTICE, RERANKING, SPEECH, Arrays
 from coterie.serving.models.sentence_embeddings import MODEL_FILE
 from coterie.serving.models.torch_model import OUTPUT, as_array
 from coterie.serving.models.transcript_details import Details, details_for
@@ -260,7 +260,7 @@ class Transcription(PipelineTask):
         if (language or self.use.language) and "language" not in options:
             notices.append("The model has no choice of language, so `language` has no effect.")
         if is_cut:
-            notices.append(f"The transcript was cut off at {limit} tokens. Divide the audio.")
+            notices.append(f"The transcript {CUT_OFF} {limit} tokens. Divide the audio.")
         row = {"text": text, "segments": segments, "duration": duration_s}
         if is_verbose:
             with self.module.register_forward_hook(self._count_pass):

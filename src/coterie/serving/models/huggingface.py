@@ -22,7 +22,7 @@ from coterie.errors import JobError
 from coterie.machine.dependencies.torch_modules import accepts, base_model, device_of
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.inputs.preprocessing import Preprocessing, as_text
-from coterie.serving.models.model import NOTICE, Arrays, Batching
+from coterie.serving.models.model import CUT_OFF, NOTICE, Arrays, Batching
 from coterie.serving.models.sentence_embeddings import SentenceEncoder
 from coterie.tasks.datasets.data_signature import INPUT
 
@@ -173,7 +173,7 @@ class TextGenerator:
         tokens, limit = self.generate_tokens(self.encode(texts)), self._num_new_tokens(0)
         # The first token starts the decoder, and some models force an end as their last token.
         ends = np.isin(tokens[:, 1:limit].tolist(), self.module.generation_config.eos_token_id)
-        notice = f"The output was cut off at {limit} tokens. Raise it with --use max_tokens=N."
+        notice = f"The output {CUT_OFF} {limit} tokens. Raise it with --use max_tokens=N."
         return {
             "output": as_objects(self.tokenizer.batch_decode(tokens, skip_special_tokens=True)),
             NOTICE: as_objects("" if row.any() else notice for row in ends),

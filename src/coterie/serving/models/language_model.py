@@ -29,7 +29,7 @@ from coterie.llm.generation.speculation.draft_model import DraftModel
 from coterie.llm.generation.text import as_outputs, token_bytes
 from coterie.llm.generation.whole_model import UnsupportedModel
 from coterie.llm.responses.chat_format import ChatFormat, Options
-from coterie.llm.responses.events import Parsed
+from coterie.llm.responses.events import Parsed, ResponseText
 from coterie.llm.responses.markup import CallFormat, Markup
 from coterie.llm.responses.parser import ResponseParser
 from coterie.llm.responses.reader import ResponseReader
@@ -37,7 +37,7 @@ from coterie.machine.dependencies.torch_modules import device_of
 from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor, as_text
 from coterie.serving.inputs.prompt_size import check_size
 from coterie.serving.models.huggingface import MASK, TOKENS, TextGenerator
-from coterie.serving.models.model import Arrays, Context
+from coterie.serving.models.model import CUT_OFF, NOTICE, Arrays, Context
 from coterie.serving.models.torch_model import OUTPUT, TorchModel, as_array
 from coterie.tasks.datasets.data_signature import INPUT
 
@@ -232,7 +232,9 @@ class LanguageModel(TextGenerator):
     def parse(self, request: Request, outputs: Sequence[Output]) -> Parsed:
         """Return the reasoning and the text of a whole response. Calls stay in the text."""
         reader = self.reader(request)
-        return (reader if request.prefill else replace(reader, dropped_prefix="")).read(outputs)
+        parsed = (reader if request.prefill else replace(reader, dropped_prefix="")).read(outputs)
+        reason = outputs[-1].finish_reason if outputs else None
+        return parsed._replace(text=ResponseText.of(parsed.text, reason))
 
     def text_requests(self, inputs: Arrays) -> list[Request] | None:
         """Return the engine's requests for the inputs of `predict`, or None if it is not used."""
@@ -260,19 +262,23 @@ class LanguageModel(TextGenerator):
             return super().generate_tokens(encoded)
 
     def continue_tokens(self, encoded: Any) -> list[str]:
-        return [response.text for response in self._search(encoded)]
+        return [str(response.text) for response in self._search(encoded)]
 
     def _search(self, encoded: Any) -> list[Parsed]:
         """Respond with the model's own `generate`, which has settings that the engine lacks."""
         rows = self.generate_tokens(encoded).tolist()
-        if not self.always_separates_reasoning:
-            texts = self.tokenizer.batch_decode(rows, skip_special_tokens=True)
-            return [Parsed("", text, []) for text in texts]
-        requests = [Request(tuple(prompt)) for prompt in encoded[TOKENS].tolist()]
-        return [
-            self.parse(request, as_outputs(self.tokenizer, request, row))
-            for request, row in zip(requests, rows, strict=True)
-        ]
+        limit = self._num_new_tokens(encoded[TOKENS].shape[1])
+        responses = []
+        for prompt, row in zip(encoded[TOKENS].tolist(), rows, strict=True):
+            if self.always_separates_reasoning:
+                request = Request(tuple(prompt))
+                parsed = self.parse(request, as_outputs(self.tokenizer, request, row))
+            else:
+                parsed = Parsed("", self.tokenizer.decode(row, skip_special_tokens=True), [])
+            is_cut = len(row) >= limit and {*row}.isdisjoint(self.end_tokens)
+            text = ResponseText.of(parsed.text, "length" if is_cut else "stop")
+            responses.append(parsed._replace(text=text))
+        return responses
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         """Generate a response to each text, or compute the logits of token ids."""
@@ -286,6 +292,16 @@ class LanguageModel(TextGenerator):
         """Return the outputs of `predict` for the texts that the engine has generated."""
         prefix = " " if self.applies_template and self.starts_with_space else ""
         return {OUTPUT: np.array([text.removeprefix(prefix) for text in texts], dtype=object)}
+
+    def cut_off_notices(self, texts: Sequence[str]) -> dict[str, NDArray[Any]]:
+        """Return the output that says which responses of `parse` were cut off, if any were."""
+        are_cut = [isinstance(t, ResponseText) and t.finish_reason == "length" for t in texts]
+        notice = (
+            f"The response {CUT_OFF} {self.default_max_tokens} tokens or at the end of the "
+            "context. Allow longer ones with --use max_tokens=N."
+        )
+        notices = np.array([notice * is_cut for is_cut in are_cut], dtype=object)
+        return {NOTICE: notices} if self.applies_template and any(are_cut) else {}
 
     def generate(self, requests: Sequence[Request]) -> list[str]:
         """Return the text of each response, and warn about those that are cut off."""

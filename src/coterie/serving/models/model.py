@@ -14,6 +14,7 @@ Arrays = Mapping[str, NDArray[Any]]
 
 EMBEDDING = "sentence_embedding"  # the output of a sentence-transformers model
 NOTICE = "\0notice"  # an output that says for each row what was cut
+CUT_OFF = "was cut off at"  # in the notice about a generated text
 RERANKING, SPEECH = "reranking", "speech recognition"
 NO_CONTEXT = "--context needs a causal language model that can chat, which {} is not. Remove it."
 
