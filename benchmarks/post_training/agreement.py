@@ -253,7 +253,7 @@ def trl_step(
 @torch.no_grad()
 def taught(coterie: Coterie, folder: Path) -> list[Sample]:
     """Return the responses with the teacher's log-probabilities of all tokens, sorted."""
-    teacher, samples = TeacherModel.of(coterie.spec, folder), []
+    teacher, samples = TeacherModel.of(coterie.spec, folder, coterie.spec.planned_tokens), []
     values = {IS_TEACHER: True, "source": teacher.source.to_json()}
     shard = coterie.task.build_shard(coterie.task.job, values, teacher.size.whole, 32, "cpu")
     size = teacher.size.vocabulary_size

@@ -50,7 +50,7 @@ def load(template=None, max_length=64, **options):
 
 def test_a_run_and_a_second_start_read_the_file_once(reads):
     finetune("--steps=1", "--agents=1")
-    assert "line 41" in finetune("--dry-run")[0]["warnings"][0]
+    assert "39 for training" in finetune("--dry-run")[1]
     assert len(reads) == 1
     assert CliRunner().invoke(app, ["cache", "clear", "tokens/chats.jsonl"]).exit_code == 0
     assert not model_cache.cached_models()

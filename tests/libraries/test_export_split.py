@@ -75,11 +75,9 @@ def test_only_a_whole_model_needs_a_sample_for_each_agent():
         is_split(job)
 
 
-@pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
 @pytest.mark.parametrize(
     ("lora", "out", "message"),
     [
-        ({"modules": ["lm_head"]}, "out", "shares its weights"),
         (None, "out", "no adapter"),
         (2, "base", "--out"),
     ],

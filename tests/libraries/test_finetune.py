@@ -11,7 +11,6 @@ from coterie.config.job import load_job
 from coterie.runs.log.event_log import read
 from coterie.runs.time_account import TimeAccount
 from coterie.training.job_setup import setup_from_job
-from tests.support.llm.chats import byte_tokenizer
 from tests.support.llm.finetuning import base_model as base_model
 from tests.support.llm.finetuning import finetune
 from tests.support.simulate import simulate
@@ -24,8 +23,7 @@ def test_a_base_model_learns_to_respond_and_to_stop():
     summary, screen = finetune("--full", "--lr", "0.02", "--name", "yup", "--agents", "1")
     sample = summary["sample"]
     assert sample["after"] == sample["expected"] == "Yup" != sample["before"]
-    assert "39 for training and 2 for validation, 1 truncated to 64 tokens" in screen
-    assert screen.count("line 41") == 1
+    assert "39 for training and 2 for validation. The longest has" in screen
     assert " tokens/s" in screen
     before, after = summary["comparison"]["models"].values()
     assert before["test_loss"] > after["test_loss"]
@@ -104,13 +102,6 @@ def test_a_file_with_fewer_records_than_the_default_batch_is_accepted():
     Path("faq.csv").write_text("question,answer\nA?,a\nB?,b\nC?,c\n")
     result, _ = finetune("--dry-run", "--validation", "0", arguments="base faq.csv")
     assert load_job(result["job"]).batch == 3
-
-
-def test_lora_warns_if_the_template_ends_responses_with_another_token_than_the_model():
-    assert "own end token" not in finetune("--dry-run")[1]
-    byte_tokenizer().save_pretrained("base")
-    assert "own end token" in finetune("--dry-run")[1]
-    assert "own end token" not in finetune("--dry-run", "--full")[1]
 
 
 def test_options_reach_the_job_and_an_edited_job_is_kept():

@@ -204,7 +204,7 @@ def test_a_teacher_keeps_its_adapter_and_its_bits():
     summary, _ = stage("base", "student", "--teacher=wise", "--max-new-tokens=4")
     job = load_job(Path(summary["folder"], "job.yaml"))
     assert job.task.distillation.teacher_revision.startswith("sha256:")
-    teacher = TeacherModel.of(job.task, ".")
+    teacher = TeacherModel.of(job.task, ".", 16)
     values = {"source": teacher.source.to_json(), "adapter": teacher.adapter.to_json()}
     bits = job.task.distillation.teacher_bits
     shard = ObjectiveTask.build_shard(

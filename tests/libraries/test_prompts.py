@@ -156,7 +156,6 @@ def test_a_response_gets_no_space_that_the_tokenizer_adds_to_texts(tmp_path):
 @pytest.mark.parametrize(
     ("source", "options", "messages"),
     [
-        (CHATML, {}, REASONED[:2]),
         (THINKS, {"enable_thinking": False}, REASONED[:2]),
         (
             THINKS.replace("m.content }}{% for", "m.content.split('</think>')[-1] }}{% for"),
@@ -164,7 +163,7 @@ def test_a_response_gets_no_space_that_the_tokenizer_adds_to_texts(tmp_path):
             INLINE,
         ),
     ],
-    ids=["no thoughts", "field", "text"],
+    ids=["field", "text"],
 )
 def test_reasoning_that_is_not_trained_on_is_reported(tmp_path, source, options, messages):
     tokenizer = make_tokenizer(source)
@@ -199,7 +198,7 @@ def test_stored_runs_keep_their_examples(tmp_path, source, expected):
     ids = data.train[0]["input_ids"].tolist()
     assert tokenizer(tokenizer.decode(ids))["input_ids"] == ids
     assert tokenizer.chat_template == source
-    assert any("`task.data_version` to 4" in note for note in data.notes)
+    assert any("`task.data_version` to 5" in note for note in data.notes)
 
 
 def test_ordinary_templates_give_the_examples_of_earlier_releases(tmp_path):

@@ -8,7 +8,6 @@ import pytest
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError
-from coterie.launch.jobs.finetune import _max_length
 from coterie.llm.post_training.pairs import load_pairs
 from coterie.llm.post_training.prompts import load_prompts
 from coterie.llm.training_data.chats import read_chats
@@ -110,9 +109,6 @@ def test_a_pair_has_no_single_response(notes, role):
 def test_the_length_limit_does_not_silently_shorten_responses(notes):
     assert "--max-new-tokens" not in notes("grpo", {})
     assert "Raise it to 276" in notes("grpo", {}, max_length=100)
-    long = {"grpo": {"rewards": ["exact"], "max_new_tokens": 2000}}
-    assert _max_length(spec_of("grpo", **long), None, None) == 2768
-    assert _max_length(spec_of("grpo", **long, max_length=500), None, None) == 500
 
 
 def test_thinking_that_stays_on_is_reported(notes):

@@ -39,7 +39,7 @@ def _size_and_work(job: Job) -> tuple[ModelSize, Training]:
 
     spec = job.task
     assert isinstance(spec, LanguageModelSpec)
-    length = max_length(spec, job.root)
+    length = min(spec.planned_tokens, max_length(spec, job.root))
     size = model_size(ModelSource.of(spec, job.root), spec.lora)
     work = Training(job.batch * length, length, job.batch, trains_all=spec.lora is None)
     return size, replace(work, compute_bits=spec.compute_bits)

@@ -14,9 +14,19 @@ from pydantic import Field, StrictBool, StrictInt, StrictStr
 from coterie.errors import JobError
 
 ColumnRole = Literal[
-    "messages", "prompt", "context", "response", "system", "tools", "text", "chosen", "rejected"
+    "messages",
+    "prompt",
+    "context",
+    "reasoning",
+    "response",
+    "system",
+    "tools",
+    "text",
+    "chosen",
+    "rejected",
 ]
-DATA_VERSION: Final = 4
+DATA_VERSION: Final = 5
+USUAL_TOKENS: Final = 1024  # of a piece of a long text, and of an example that has not been read
 SYSTEM_PROMPT: Final = "default_system_prompt"  # an option that every chat template takes
 OptionValue = bool | int | float | str | list[str]
 TemplateOptions = dict[
@@ -53,6 +63,7 @@ class ChatOptions:
     template_date: date | None = None
     vision: Vision | None = None  # Without it, a record's `images` are a field like any other.
     splits_by_content: bool = True
+    truncates: bool = True  # Otherwise, a conversation beyond the limit is a bad record.
 
 
 DEFAULT_OPTIONS = ChatOptions()

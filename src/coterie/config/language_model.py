@@ -7,7 +7,13 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field, PlainSerializer, field_validator, model_validator
 
-from coterie.config.chat_options import ChatOptions, ColumnRole, Condition, TemplateOptions
+from coterie.config.chat_options import (
+    USUAL_TOKENS,
+    ChatOptions,
+    ColumnRole,
+    Condition,
+    TemplateOptions,
+)
 from coterie.config.data_names import Encoding, listed
 from coterie.config.fields import Flag, JobSection, Positive, omitted_if_none, with_short_form
 from coterie.config.post_training import REWARD, DistillationSpec, DpoSpec, GrpoSpec
@@ -43,8 +49,11 @@ class LoraSpec(JobSection):
     full_modules: Names | None = None
     """The modules that are trained in full beside the adapter, such as `[lm_head]`. As with PEFT's
     `modules_to_save`, tied embeddings become untied."""
+    tokens: list[Annotated[int, Field(strict=True, ge=0)]] | None = None
+    """The IDs of the tokens whose embeddings are trained. A new run adds those of its data that the
+    base model has never learnt."""
 
-    _serialize = omitted_if_none("full_modules")
+    _serialize = omitted_if_none("full_modules", "tokens")
 
     __get_pydantic_json_schema__ = classmethod(with_short_form({"type": "integer", "minimum": 1}))
 
@@ -103,11 +112,13 @@ class LanguageModelSpec(SplitSpec):
     template_date: Annotated[date, PlainSerializer(date.isoformat)] | None = None
     """The date in the examples, if the chat template writes one. A run sets it to the day on which
     it starts, so that its examples never change."""
-    data_version: Literal[1, 2, 3, 4] | None = None
+    data_version: Literal[1, 2, 3, 4, 5] | None = None
     """The rules by which records become examples. With 1, responses that are marked as bad only
     cause a warning, and duplicates may be on both sides of the validation split. With 1 and 2, the
     examples of a thinking model may differ from its served prompts. Below 4, several rejected
-    responses become one. A new run uses 4 by default, and a resumed run keeps its version."""
+    responses become one. Below 5, `max_length` is 1,024 by default, transcripts are plain texts,
+    and a column of reasoning is left out. A new run uses 5 by default, and a resumed run keeps its
+    version."""
     split_version: Literal[1, 2] | None = None
     """With 2, samples are held out by their content, and with 1 by their position. A new run uses 2
     by default, and a resumed run keeps its version."""
@@ -115,9 +126,12 @@ class LanguageModelSpec(SplitSpec):
     """With 2, the model is the class that its checkpoint names, and its encoders stay frozen. With
     1, it is the text-only class, and LoRA adapts what PEFT calls `all-linear`. A new run uses 2 by
     default, and a resumed run keeps its version."""
-    max_length: Annotated[int, Field(strict=True, ge=2)] = 1024
-    """The number of tokens after which an example is truncated. The model's context also limits
-    it."""
+    max_length: Annotated[int, Field(strict=True, ge=2)] | None = None
+    """The number of tokens after which a conversation is truncated, and a text is split. By
+    default, every conversation has to fit the model's context."""
+    longest_tokens: Annotated[int, Field(strict=True, ge=2)] | None = None
+    """The length for which memory is planned without `max_length`. A run fills it in if an example
+    has more than 1,024 tokens."""
     lora: LoraSpec | None = LoraSpec()
     """The rank or the settings of the LoRA adapter. With `null`, all weights are trained."""
     precision: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
@@ -154,7 +168,15 @@ class LanguageModelSpec(SplitSpec):
         "chat_template",
         "evaluate_start",
         "split_version",
+        "longest_tokens",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _with_former_length(cls, found: object) -> object:
+        if isinstance(found, dict) and found.get("data_version") in (1, 2, 3, 4):
+            return {**found, "max_length": found.get("max_length") or USUAL_TOKENS}
+        return found
 
     @model_validator(mode="after")
     def _check_objective(self) -> LanguageModelSpec:
@@ -200,7 +222,13 @@ class LanguageModelSpec(SplitSpec):
             version < 3,
             self.template_date,
             splits_by_content=self.splits_by_content,
+            truncates=self.max_length is not None,
         )
+
+    @property
+    def planned_tokens(self) -> int:
+        """The length of the longest example for which memory is planned."""
+        return self.max_length or self.longest_tokens or USUAL_TOKENS
 
     @property
     def compute_bits(self) -> int | None:

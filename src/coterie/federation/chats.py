@@ -42,7 +42,7 @@ from coterie.llm.training_data.validation_split import (
 from coterie.machine.compute.less_memory import with_less_memory
 from coterie.runs.signature import Signature
 from coterie.tasks.datasets.samples import MapStyle
-from coterie.tasks.fine_tuning import TOKEN_INPUTS, LanguageModel, max_length
+from coterie.tasks.fine_tuning import TOKEN_INPUTS, LanguageModel, max_length, token_summary
 from coterie.types import Batch
 
 
@@ -70,6 +70,12 @@ class FederatedChats(LanguageModel):
         self._validation = _examples(test, range(len(test)))
         examples = (*_examples(train, range(len(train))), *self._validation)
         self._summary = {"max_token": max((int(e["input_ids"].max()) for e in examples), default=0)}
+
+    def check_learning(self, model: nn.Module) -> Sequence[str]:
+        examples = (*_examples(self.train, range(len(self.train))), *self._validation)
+        tokenizer = load_base_tokenizer(self.spec, self.root)
+        self._summary = {**self._summary, **token_summary(examples, self.spec, tokenizer)}
+        return super().check_learning(model)
 
     @classmethod
     def of_owner(cls, job: Job, history: SplitHistory) -> FederatedChats:

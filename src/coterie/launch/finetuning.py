@@ -57,6 +57,7 @@ def write_job(
 ) -> tuple[Path, FinetuningJob | TaskJob]:
     """Check the model and the data, and write the job file into the working directory."""
     from coterie.config.installed import require_package
+    from coterie.data.files.dataset_folder import folder_splits
     from coterie.data.files.sources import DataSource
     from coterie.launch.jobs.finetune import federated_job, finetuning_job, names_in_job
     from coterie.launch.jobs.model_kind import check_purpose, find_kind
@@ -97,9 +98,14 @@ def write_job(
     if teacher := earlier_run.earlier_teacher(settings, runs, resumed):
         task["distillation"] |= teacher.teacher_keys(settings.teacher_bits)
         write_output(None, teacher.describe("teacher") + teacher.teacher_warning(settings))
+    in_folder = None
+    if source:
+        source, in_folder, lines = folder_splits(source)
+        task["train"] = names_in_job(source)
+        write_output(None, lines)
     if isinstance(task.get("validation"), str):
         task["validation"] = names_in_job(DataSource.of(task["validation"]))
-    elif "validation" not in task and source and (held_out := source.held_out_split()):
+    elif "validation" not in task and source and (held_out := in_folder or source.held_out_split()):
         task["validation"] = names_in_job(held_out)
     if source:
         # The samples that the command shows and scores have to be those that the run holds out.
@@ -266,7 +272,9 @@ class Finetuning(ReadyJob):
             return replace(run, compares=False)
         saved = load_resumable(resume_path, reads_files=False)[0].folder if resume_path else None
         may_be_split = prepared.sample or settings.stages or settings.bits or settings.memory
-        if is_split(job, saved) and may_be_split:
+        assert job.task is not None
+        planned = job.task.model_copy(update={"longest_tokens": prepared.spec.longest_tokens})
+        if is_split(job.model_copy(update={"task": planned}), saved) and may_be_split:
             return replace(run, serve_options=_serve_options(job))
         is_here = job.agents.local != 0 and job.engine.kind == "local"
         if prepared.sample is None or not (settings.compare and is_here):

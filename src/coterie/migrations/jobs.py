@@ -164,8 +164,12 @@ def _with_targets(lora: Any) -> Any:
 def without_changed_defaults(job: Values) -> Values:
     """Return a job in a form in which it equals its run, even if that stored a former default.
 
-    The result is only for comparisons. `knowledge.share` was `trunk` before it became `auto`.
+    The result is only for comparisons. `knowledge.share` was `trunk` before it became `auto`, and a
+    language model's `max_length` was 1,024.
     """
+    task = job.get("task")
+    if isinstance(task, Mapping) and task.get("kind") == "language_model":
+        job = {**job, "task": {**task, "max_length": task.get("max_length") or 1024}}
     knowledge = job.get("knowledge")
     if isinstance(knowledge, Mapping) and knowledge.get("share") == "auto":
         return {**job, "knowledge": {**knowledge, "share": "trunk"}}

@@ -57,7 +57,7 @@ def load_shard(
 
     replace_tensors(model, filled)
     if options.lora is not None:
-        initialize_adapter(model, options.seed)
+        initialize_adapter(model, options.seed, options.lora.tokens or ())
     return model.eval(), blocks
 
 

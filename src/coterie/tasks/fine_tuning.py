@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from coterie.config.chat_options import Vision
+from coterie.config.chat_options import USUAL_TOKENS, Vision
 from coterie.config.data_names import listed
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.support import unsupported
@@ -35,6 +35,12 @@ from coterie.llm.models.size import model_size
 from coterie.llm.training.attention import check_causal, enable_packing, is_packed, unpacked_warning
 from coterie.llm.training.lora_targets import with_adapter
 from coterie.llm.training.loss import summed_losses
+from coterie.llm.training.new_tokens import (
+    AddedTokens,
+    describe_tokens,
+    unlearnt_tokens,
+    with_tokens,
+)
 from coterie.llm.training.packing import count_labels
 from coterie.llm.training.row_limiter import RowLimiter
 from coterie.llm.training.start_adapter import StartAdapter
@@ -51,6 +57,7 @@ from coterie.machine.compute.precision import dtype_name, is_slow, training_dtyp
 from coterie.machine.compute.torch_device import best_device, device_free_bytes, used_bytes
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.model_split import Training
+from coterie.runs.log.event_text import join_some
 from coterie.runs.signature import InputTensor, Signature
 from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.datasets.samples import read_samples
@@ -107,6 +114,7 @@ class LanguageModel:
         summary = _summarize(examples) | {
             "is_chat": bool(tokenizer.chat_template),
             "template_options": dict(examples.template_options),
+            **token_summary((*examples.train, *examples.validation), spec, tokenizer),
         }
         notes = (*examples.choice, *examples.notes)
         return LoadedData([*map(_sendable, (examples.train, examples.validation))], summary, notes)
@@ -137,7 +145,8 @@ class LanguageModel:
                 "`task.lora.modules` names only layers of an encoder, but the data has no images. "
                 "Add layers of the text model, such as q_proj, or remove `modules`."
             )
-        initialize_adapter(model, torch.initial_seed())  # the learner has set the job's seed
+        # The learner has set the job's seed.
+        initialize_adapter(model, torch.initial_seed(), self.spec.lora.tokens or ())
         if self._start:
             self._start.load_into(model, self.spec.lora)
         keep_only_adapter_in_state(model)
@@ -168,6 +177,21 @@ class LanguageModel:
                 "resize its embeddings and save it again."
             )
 
+    def check_learning(self, model: nn.Module) -> Sequence[str]:
+        """Check that the adapter trains every token that the base model has never learnt."""
+        spec = self.spec
+        if spec.lora is None or not _trains_new_tokens(spec):
+            return []
+        tokens = AddedTokens(*self._summary["added_tokens"])
+        if missing := unlearnt_tokens(ModelSource.of(spec, self.root), spec.lora, tokens):
+            names = load_base_tokenizer(spec, self.root).convert_ids_to_tokens(missing)
+            raise JobError(
+                "The data has tokens that the base model has never learnt, and the adapter does "
+                f"not train their embeddings: {join_some(names, ', ')}. Start a new run with "
+                f"`task.lora.tokens: {sorted([*(spec.lora.tokens or ()), *missing])}` in the job."
+            )
+        return [*self._summary["token_lines"]]
+
     def fetch(self, indices: Sequence[int]) -> Batch:
         """Return the examples at `indices`. They are packed when the loss is computed."""
         return Batch(read_samples(self.train, indices), len(indices))
@@ -194,7 +218,7 @@ class LanguageModel:
         spec = self.spec
         gpu_bits = 8 * self.dtype.itemsize
         size = model_size(ModelSource.of(spec, self.root), spec.lora)
-        work = Training(MAX_EXAMPLE_TOKENS, spec.max_length, 1, trains_all=spec.lora is None)
+        work = Training(MAX_EXAMPLE_TOKENS, spec.planned_tokens, 1, trains_all=spec.lora is None)
         total_bytes = device_free_bytes(device) + used_bytes(device)
         room_bytes = share_bytes(own_limit_bytes(), total_bytes, 1)
         encoder_bytes = size.encoder_params * (4 if work.trains_all else self.dtype.itemsize)
@@ -313,8 +337,37 @@ def _summarize(examples: ChatExamples) -> dict[str, Any]:
     }
 
 
+def token_summary(
+    examples: Iterable[Example], spec: LanguageModelSpec, tokenizer: Any
+) -> dict[str, Any]:
+    """Return what `check_learning` needs to know about the examples."""
+    added = AddedTokens.of(examples, tokenizer)
+    return {"added_tokens": [*added], "token_lines": describe_tokens(spec.lora, tokenizer)}
+
+
+def _trains_new_tokens(spec: LanguageModelSpec) -> bool:
+    return spec.chat_options.data_version > 4 and spec.model_version != 1
+
+
+def fitted_to_examples(
+    spec: LanguageModelSpec,
+    root: str | Path,
+    tokenizer: Any,
+    examples: Sequence[Example],
+    is_resumed: bool = False,
+) -> LanguageModelSpec:
+    """Fill in the length of the longest example, and the tokens that a new adapter has to learn."""
+    longest = max((len(each["input_ids"]) for each in examples), default=0)
+    is_long = spec.max_length is None and longest > USUAL_TOKENS
+    spec = spec.model_copy(update={"longest_tokens": longest if is_long else None})
+    if is_resumed or spec.lora is None or not _trains_new_tokens(spec):
+        return spec
+    lora = with_tokens(ModelSource.of(spec, root), spec.lora, AddedTokens.of(examples, tokenizer))
+    return spec.model_copy(update={"lora": lora})
+
+
 def max_length(spec: LanguageModelSpec, root: str | Path) -> int:
-    """Return the job's `max_length`, or the model's context if that is shorter.
+    """Return the job's `max_length`, or the model's context if that is shorter or it has none.
 
     Raises JobError for an encoder-decoder model, of which transformers would load only one half.
     """
@@ -325,4 +378,4 @@ def max_length(spec: LanguageModelSpec, root: str | Path) -> int:
             "language models. Train it as a supervised task with the loss `coterie.own_loss`."
         )
     context = max_positions(config.get_text_config())
-    return min(spec.max_length, context) if context > 0 else spec.max_length
+    return min(spec.max_length or MAX_EXAMPLE_TOKENS, max(0, context) or MAX_EXAMPLE_TOKENS)

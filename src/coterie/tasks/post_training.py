@@ -31,6 +31,8 @@ from coterie.runs.signature import Signature
 from coterie.tasks.building.references import resolve
 from coterie.tasks.fine_tuning import TOKEN_INPUTS, max_length
 
+TOOL_RESULT_TOKENS = 1024  # of an episode. The data does not show how long they will be.
+
 
 @dataclass(frozen=True)
 class PostTrainingData:
@@ -59,6 +61,10 @@ class PostTrainingData:
             records = load_prompts(spec, root, tokenizer, length, tools, has_vision)
             for name in spec.grpo.rewards if spec.grpo else ():
                 check_answers(name, [*records.train, *records.validation])
+            if spec.online and spec.max_length is None:
+                longest = max(len(each.tokens) for each in (*records.train, *records.validation))
+                num_result_tokens = TOOL_RESULT_TOKENS if spec.online.tools else 0
+                length = min(length, longest + spec.online.max_new_tokens + num_result_tokens)
         return cls(records, tokenizer, frozenset({*stop_ids, *end_token_ids(tokenizer)}), length)
 
     @property

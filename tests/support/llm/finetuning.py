@@ -16,7 +16,7 @@ CONTEXT = 64
 
 @pytest.fixture(autouse=True)
 def base_model(tmp_path, monkeypatch):
-    """A base model without a chat template, and 41 records, of which the last is too long."""
+    """A base model without a chat template, and 41 records, of which the last is the longest."""
     monkeypatch.chdir(tmp_path)
     tokenizer = byte_tokenizer(None)
     tokenizer.save_pretrained("base")
@@ -32,7 +32,7 @@ def base_model(tmp_path, monkeypatch):
     )
     transformers.LlamaForCausalLM(config).save_pretrained("base")
     records = [{"question": f"{n}?", "answer": "Yup"} for n in range(40)]
-    write(tmp_path, *records, {"question": "long", "answer": "z" * CONTEXT})
+    write(tmp_path, *records, {"question": "long", "answer": "z" * (CONTEXT // 2)})
 
 
 def finetune(*options: str, arguments: str = "base chats.jsonl"):

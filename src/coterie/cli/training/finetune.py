@@ -110,8 +110,8 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
             *MAX_LENGTH_FLAGS,
             metavar="N",
             min=2,
-            help="Truncate conversations, and split texts, after N tokens. Defaults to 1024, or "
-            "the model's context if that is shorter. It grows with `--max-new-tokens`.",
+            help="Truncate conversations, and split texts, after N tokens. By default, every "
+            "conversation has to fit the model's context.",
         ),
     ] = None
     validation: Annotated[

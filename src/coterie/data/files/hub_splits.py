@@ -58,6 +58,15 @@ def choose_split(
     return config, split, splits
 
 
+def splits_by_file_name(files: Sequence[str]) -> Splits:
+    """Return the splits of a dataset without a card.
+
+    >>> splits_by_file_name(["README.md", "en/train.jsonl", "en/test.jsonl"])
+    {'train': ['en/train.jsonl'], 'test': ['en/test.jsonl']}
+    """
+    return _splits(files, {})
+
+
 def _splits(files: Sequence[str], config: Mapping[str, Any]) -> Splits:
     folder = f"{config.get('data_dir') or ''}/".removeprefix("./").strip("/")
     prefix = folder and f"{folder}/"

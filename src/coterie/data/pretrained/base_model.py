@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from coterie.config.chat_options import DATA_VERSION
+from coterie.config.chat_options import DATA_VERSION, USUAL_TOKENS
 from coterie.config.language_model import MODEL_VERSION, LanguageModelSpec
 from coterie.data.pretrained.file_digests import DIGEST_PREFIX, file_digest, joined_digest
 from coterie.data.pretrained.gguf_files import refuse_gguf
@@ -216,8 +216,12 @@ def _continuing(spec: LanguageModelSpec, before: LanguageModelSpec) -> LanguageM
             lora = lora.model_copy(update={"targets": before.lora.targets})
         else:  # The checkpoint's weights show whether other names stand for the same layers.
             lora = lora.model_copy(update={"targets": None})
-    kept = {"revision": before.revision, "model_version": before.model_version}
+        lora = lora.model_copy(update={"tokens": before.lora.tokens})
+    kept: dict[str, object] = {"revision": before.revision, "model_version": before.model_version}
     kept["adapter_revision"] = before.adapter_revision
+    kept["longest_tokens"] = before.longest_tokens
+    if data_version < 5:
+        kept["max_length"] = spec.max_length or USUAL_TOKENS
     spec = spec.model_copy(update={**kept, "data_version": data_version, "lora": lora})
     return spec.with_plain_targets()
 

@@ -131,6 +131,16 @@ def open_weights(source: ModelSource) -> TensorFiles:
     return TensorFiles({name: TensorPlace(each.info, each, 0) for name, each in tensors.items()})
 
 
+def peek_weights(source: ModelSource) -> TensorFiles:
+    """Open a model's weights to read a few rows. Only those rows are downloaded."""
+    weights = open_weights(source)
+    places = dict(weights.places)
+    for name, (info, file, _) in weights.places.items():
+        if isinstance(file, CachedTensor) and file.origin and not file.is_present:
+            places[name] = TensorPlace(info, file.origin, file.origin_start)
+    return TensorFiles(places)
+
+
 def fetch_weights(weights: TensorFiles, names: Iterable[str]) -> None:
     """Download tensors that are about to be read, in far fewer requests than one by one."""
     files = (weights.places[name].file for name in names)

@@ -99,7 +99,7 @@ def evaluate_language_models(
         for name, source in sources.items():
             model = _open(source, lead, data, settings)
             limit = max_tokens(model.module, model.tokenizer) or UNLIMITED_TOKENS
-            measured[name] = objective.measure(model, min(limit, spec.max_length))
+            measured[name] = objective.measure(model, min(limit, spec.max_length or limit))
             versions[name] = model.version
             _check(name, measured)
             del model
@@ -155,7 +155,7 @@ def _spec(lead: Source | None, data: DataSource, choices: Choices) -> tuple[Lang
             )
         section["tools"] = [_absolute(each, ".") for each in choices.tools] or section["tools"]
         section |= {"max_new_tokens": choices.max_new_tokens} if choices.max_new_tokens else {}
-    if section and (choices.max_new_tokens or own.online is None):
+    if section and own.max_length and (choices.max_new_tokens or own.online is None):
         keys["max_length"] = UNLIMITED_TOKENS  # Only each model's context then limits a response.
     return validate(LanguageModelSpec, keys, "task", "The options", "correct them"), root
 

@@ -14,18 +14,16 @@ from coterie.config.data_names import is_on_hub
 from coterie.config.job import Job, parse_job
 from coterie.config.language_model import OBJECTIVES, LanguageModelSpec
 from coterie.config.overrides import with_overrides
-from coterie.config.post_training import OnlineSpec
 from coterie.config.task_section import SPLIT_VERSION
 from coterie.data.files.sources import DataSource, choose_encoding
 from coterie.data.pretrained.base_model import locate
-from coterie.data.pretrained.chat_settings import listed_ids, stop_token_ids
 from coterie.data.pretrained.gguf_files import refuse_gguf
 from coterie.data.pretrained.loading import load_config, load_tokenizer, max_positions
 from coterie.data.samples.held_out import AllTrained
 from coterie.errors import JobError
 from coterie.launch.jobs.post_training_job import check_data
 from coterie.llm.chat.chat_prompt import chat_request
-from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate, end_of_turn
+from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate
 from coterie.llm.chat.image_inputs import job_vision
 from coterie.llm.generation.request import Request
 from coterie.llm.responses.chat_format import ChatFormat
@@ -39,7 +37,6 @@ from coterie.llm.training_data.chat_marks import PairsFound
 from coterie.llm.training_data.chats import Chat
 from coterie.llm.training_data.example_text import Part, example_parts
 from coterie.llm.training_data.validation_split import MAX_VALIDATION_RECORDS
-from coterie.runs.log.event_log import WARNING_PREFIX
 
 DEFAULT_BATCH = 8
 GRPO_BATCH = 4  # prompts, each of which gives a group of responses
@@ -148,13 +145,15 @@ def _finetuning_job(
     resumed_task_of: Callable[[Job], LanguageModelSpec | None],
 ) -> FinetuningJob:
     from coterie.llm.quantization.quantized_model import check_base
+    from coterie.llm.training.new_tokens import describe_tokens
     from coterie.llm.training.trained_weights import describe_trained
+    from coterie.tasks.fine_tuning import fitted_to_examples, max_length
 
     job, spec, _ = _draft(name, task, 1.0, overrides)
     config, tokenizer = _open_model(spec, Path(job.root))
     lr = _learning_rate(spec, getattr(config, "hidden_size", None))
     resumed = resumed_task_of(_draft(name, task, lr, overrides)[0])
-    max_length = _max_length(spec, config, resumed)
+    task = {**task, **_length_keys(spec, config, resumed)}
     if (version := resumed.chat_options.data_version if resumed else DATA_VERSION) > 1:
         task = {**task, "data_version": version}
     if split_version := resumed.split_version if resumed else SPLIT_VERSION:
@@ -163,7 +162,6 @@ def _finetuning_job(
     task = {**task, "encoding": encoding} if encoding else task
     spec = _draft(name, task, lr, overrides)[1].with_prompts(resumed, date.today())
     check_base(spec, job.root, is_resumed=resumed is not None)
-    task = {**task, "max_length": max_length}
     if spec.objective:
         try:
             checked = check_data(spec, Path(job.root))
@@ -180,21 +178,20 @@ def _finetuning_job(
         return FinetuningJob(
             values, lines, checked.notes, None, tokenizer, spec, *shown, num_train=checked.num_train
         )
-    data = load_job_examples(spec, job.root, tokenizer, max_length)
+    data = load_job_examples(spec, job.root, tokenizer, max_length(spec, job.root))
+    examples = [*data.train, *data.validation]
+    spec = fitted_to_examples(spec, job.root, tokenizer, examples, resumed is not None)
     if options := (spec if resumed else data).template_options:
         task = {**task, "template_options": dict(options)}
     values = _complete_values(name, task, lr, overrides, len(data.train))
-    description = [*detected, *_describe(data, max_length, tokenizer, spec.template_date)]
+    description = [*detected, *_describe(data, tokenizer, spec.template_date)]
     description += [*_advice_on_facts(spec, data), describe_trained(spec, job.root)]
-    if spec.lora is not None and data.sample.messages:
-        description += _end_token_warning(
-            stop_token_ids(*locate(spec, job.root)), config, tokenizer
-        )
     sample = Sample.of(data.sample, tokenizer, job_vision(spec, job.root))
     example = example_parts(tokenizer, data.train[0])
     held_out = data.validation[:: math.ceil(len(data.validation) / MAX_VALIDATION_RECORDS)]
     tried = sample, tokenizer, spec, example, (), held_out
-    return FinetuningJob(values, description, data.notes, *tried, num_train=len(data.train))
+    notes = (*describe_tokens(spec.lora, tokenizer), *data.notes)
+    return FinetuningJob(values, description, notes, *tried, num_train=len(data.train))
 
 
 def federated_job(name: str, task: Mapping[str, Any], overrides: Sequence[str]) -> FinetuningJob:
@@ -211,7 +208,7 @@ def federated_job(name: str, task: Mapping[str, Any], overrides: Sequence[str]) 
         del values["federation"]["local_steps"]
     config, tokenizer = _open_model(spec, Path(job.root))
     values["optimizer"]["with"]["lr"] = _learning_rate(spec, getattr(config, "hidden_size", None))
-    values["task"]["max_length"] = _max_length(spec, config, None)
+    values["task"] |= _length_keys(spec, config, None)
     encoding, lines = _encoding(spec, job.root, None)
     if encoding:
         values["task"]["encoding"] = encoding
@@ -324,28 +321,26 @@ def _open_model(spec: LanguageModelSpec, root: Path) -> tuple[Any, Any]:
     return config.get_text_config(), load_tokenizer(source, revision, spec.trust_remote_code)
 
 
-def _max_length(spec: LanguageModelSpec, config: Any, resumed: LanguageModelSpec | None) -> int:
-    """Return the user's limit, or a default that leaves room for long generated responses."""
-    wanted = spec.max_length
-    if spec.online and "max_length" not in spec.model_fields_set:
-        wanted += max(0, spec.online.max_new_tokens - OnlineSpec().max_new_tokens)
-        wanted = max(wanted, resumed.max_length) if resumed else wanted
+def _length_keys(
+    spec: LanguageModelSpec, config: Any, resumed: LanguageModelSpec | None
+) -> dict[str, int]:
+    """Return the user's `max_length` or that of the resumed run, if there is one."""
     context = max_positions(config)
-    if context <= 0:
-        return wanted
-    if spec.max_length > context and "max_length" in spec.model_fields_set:
+    if spec.max_length and 0 < context < spec.max_length and spec.data_version is None:
         raise JobError(
             f"The maximum length {spec.max_length} exceeds the model's context of {context} "
             "tokens. Lower --max-length."
         )
-    return min(wanted, context)
+    length = spec.max_length or (resumed and resumed.max_length)
+    return {"max_length": length} if length else {}
 
 
-def _describe(data: ChatExamples, max_length: int, tokenizer: Any, day: date | None) -> list[str]:
+def _describe(data: ChatExamples, tokenizer: Any, day: date | None) -> list[str]:
     num_labels = sum(int((each["labels"][1:] != IGNORED).sum()) for each in data.train)
+    truncated = f", {data.num_truncated:,} truncated" if data.num_truncated else ""
     lines = [
-        f"Examples: {len(data.train):,} for training and {len(data.validation):,} for validation, "
-        f"{data.num_truncated:,} truncated to {max_length:,} tokens.",
+        f"Examples: {len(data.train):,} for training and {len(data.validation):,} for validation"
+        f"{truncated}. The longest has {data.longest_tokens:,} tokens.",
         f"An epoch has {data.num_tokens:,} tokens, of which {num_labels:,} count towards the loss.",
     ]
     if tokenizer.chat_template == PLAIN_TEMPLATE:
@@ -365,17 +360,4 @@ def _advice_on_facts(spec: LanguageModelSpec, data: ChatExamples) -> list[str]:
     return [
         "The model does not learn the examples for validation. To teach it a file in which each "
         f"record is a different fact, pass --validation 0 --epochs {FACT_EPOCHS}."
-    ]
-
-
-def _end_token_warning(stop_ids: list[int], config: Any, tokenizer: Any) -> list[str]:
-    """Warn about an end token whose embedding may be untrained, since LoRA leaves it frozen."""
-    known = [*stop_ids, *listed_ids(getattr(config, "eos_token_id", None))]
-    token = end_of_turn(tokenizer)
-    if token in (None, tokenizer.eos_token) or tokenizer.convert_tokens_to_ids(token) in known:
-        return []
-    return [
-        f"{WARNING_PREFIX}The chat template ends responses with {token!r}, which is not the "
-        "model's own end token. A base model may not learn it with LoRA. If responses do not "
-        "stop, use the instruction-tuned model or --full."
     ]

@@ -41,13 +41,13 @@ def check_data(spec: LanguageModelSpec, root: Path) -> CheckedData:
         (built_in if is_built_in(name) else split_reference)(name, root)
     for name in spec.online.tools if spec.online else ():
         split_reference(name, root)
-    if spec.distillation:
-        from coterie.stages.post_training.teacher import TeacherModel
-
-        TeacherModel.of(spec, root)
     # Without their schemas, a record that lists tools would be refused.
     read = spec.model_copy(update={"ignore": [*spec.ignore, "tools"]})
     data = PostTrainingData.load(read if spec.online and spec.online.tools else spec, root)
+    if spec.distillation:
+        from coterie.stages.post_training.teacher import TeacherModel
+
+        TeacherModel.of(spec, root, data.max_length)
     return _described(spec, data)
 
 

@@ -424,6 +424,10 @@ def _pinned_language_model(job: Job, resumed: Mapping[str, Any] | None) -> Langu
     if spec.adapter:
         digest = adapter_digest(find_adapter(spec.adapter, spec.adapter_revision, job.root))
         spec = spec.model_copy(update={"adapter_revision": digest})
+    if before is None and spec.objective is None:
+        from coterie.launch.start.data_needs import fitted_to_data
+
+        spec = fitted_to_data(spec, job.root, has_guests=job.federation is not None)
     if spec.lora and not spec.lora.targets:
         spec = with_targets(spec, job.root)
     return spec

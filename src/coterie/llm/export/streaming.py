@@ -118,8 +118,9 @@ class ModelWriter:
         """Return where a tensor's values are: in the base model's files, or else in the spool."""
         group = self._groups.get(name)
         if name not in self._pretrained.index and name not in self._packed:
-            values = self._changes.replaced[self._state[name]](None)
-            return TensorPlace.append(spool, values)
+            tensor = self._state[name]
+            parts = self._changes.slices(tensor, self._changes.replaced[tensor])
+            return TensorPlace.append(spool, torch.cat([after for _, after in parts]))
         if group and group.converter and name not in self._waiting:
             self._waiting |= self._fused_places(group, spool)
         if name in self._waiting:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,14 @@ from coterie.data.pretrained.base_model import check_unchanged, locate
 from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.whole_model import load_model
-from coterie.llm.models.description import blocks_of, check_text_model, freeze_encoders, model_class
+from coterie.errors import JobError
+from coterie.llm.models.description import (
+    blocks_of,
+    check_text_model,
+    freeze_encoders,
+    head_of,
+    model_class,
+)
 from coterie.llm.models.seeds import named_seed
 from coterie.llm.models.skeleton import replace_tensors
 from coterie.llm.quantization.frozen import freeze
@@ -75,10 +83,11 @@ def load_base_tokenizer(spec: LanguageModelSpec, root: str | Path) -> Any:
     return tokenizer
 
 
-def initialize_adapter(model: nn.Module, seed: int) -> None:
+def initialize_adapter(model: nn.Module, seed: int, tokens: Sequence[int] = ()) -> None:
     """Draw an adapter from PEFT's distributions, with a seed of its own for each parameter.
 
-    A shard therefore starts from the same values as the whole model, on any device.
+    A shard therefore starts from the same values as the whole model, on any device. The layers at
+    the two ends are prepared to learn the embeddings of `tokens`.
     """
     reset_full_modules(model)
     for name, parameter in adapter_weights(model).items():
@@ -92,6 +101,41 @@ def initialize_adapter(model: nn.Module, seed: int) -> None:
         elif ".lora_embedding_B." in name:
             values.normal_(generator=generator)
         parameter.detach().copy_(values)
+    if tokens:
+        _select_tokens(model, tokens, seed)
+
+
+def _select_tokens(model: Any, tokens: Sequence[int], seed: int) -> None:
+    """Exchange the roles of the two factors, so that the one that starts at zero holds embeddings.
+
+    The other factor selects one of its rows for each token, or a mixture if there are too few. The
+    tokens then learn as fast as in full training, and the result is still a plain LoRA adapter.
+    """
+    head: Any = head_of(model)
+    embedding = model.get_input_embeddings()
+    factors = []  # V is the size of the vocabulary, R the rank, and E the width of an embedding.
+    if hasattr(head, "lora_B"):
+        factors.append(
+            (head.lora_B["default"].weight, head.lora_A["default"].weight[: len(tokens)])
+        )
+    if hasattr(embedding, "lora_embedding_A"):
+        # Its usual random factor would let the embeddings of all tokens drift.
+        pair = embedding.lora_embedding_A["default"], embedding.lora_embedding_B["default"]
+        factors.append((pair[0].T, pair[1].T))
+    for selector_VR, rows_RE in factors:
+        if not selector_VR.requires_grad:  # Another shard holds it.
+            continue
+        if max(tokens) >= len(selector_VR):
+            raise JobError(
+                f"`task.lora.tokens` has the ID {max(tokens)}, but the model has only "
+                f"{len(selector_VR)} embeddings. Remove it."
+            )
+        rank = selector_VR.shape[1]
+        generator = torch.Generator().manual_seed(named_seed(seed, "tokens"))
+        codes = torch.randn(len(tokens), rank, generator=generator)
+        codes[:rank] = torch.eye(rank)[: len(tokens)]
+        selector_VR.detach()[[*tokens]] = nn.functional.normalize(codes).to(selector_VR)
+        rows_RE.detach().zero_()
 
 
 def adapter_weights(model: nn.Module) -> dict[str, Tensor]:

@@ -16,6 +16,7 @@ from coterie.data.features.text_tokenizer import TextTokenizer
 from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import DataSource, reading
 from coterie.data.progress import progress
+from coterie.errors import JobError
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate
 from coterie.llm.chat.template_options import Options, check_options
 from coterie.llm.post_training.pair_forms import pair_headers, parse_pair, split_rejected
@@ -23,7 +24,7 @@ from coterie.llm.post_training.records import UNUSED, RecordReader
 from coterie.llm.training.token_tree import shared_length
 from coterie.llm.training_data.chat_endings import Endings
 from coterie.llm.training_data.chat_examples import IGNORED, Example, describe_choice
-from coterie.llm.training_data.chat_tokens import TokenizedFile, size_of
+from coterie.llm.training_data.chat_tokens import TokenizedFile, describe_too_long, size_of
 from coterie.llm.training_data.chats import Chat
 from coterie.llm.training_data.choose_options import choose_options
 from coterie.llm.training_data.image_examples import ExampleTokens
@@ -145,9 +146,12 @@ class _Tokenizing:
         )
         unused = self.reader.unused_paths(name for *_, names in parsed for name in names)
         texts = [(a.place, max(map(len, self._tokens(a, b)))) for a, b, _ in parsed if a.text]
-        long = [place for place, length in texts if length > self.max_length]
+        long = {place: length for place, length in texts if length > self.max_length}
+        if long and self.reader.spec.max_length is None:
+            with reading(file):
+                raise JobError(describe_too_long(long, self.max_length))
         self.reader.note(file, note_places(PLAIN_TEXTS, [place for place, _ in texts]))
-        self.reader.note(file, note_places(f"Truncated to {self.max_length:,} tokens", long))
+        self.reader.note(file, note_places(f"Truncated to {self.max_length:,} tokens", [*long]))
         self.reader.note(file, note_places(text, skipped))
         self.reader.note(file, note_fields(UNUSED, unused))
         return pairs
@@ -169,8 +173,11 @@ class _Tokenizing:
 
     def _examples(self, file: DataFile, chats: Sequence[Chat]) -> dict[str, list[Example]]:
         """Return the examples of each conversation by its place."""
+        options = self.reader.spec.chat_options
         with reading(file), progress(f"Tokenizing {file}", sum(map(size_of, chats))) as advance:
-            data = TokenizedFile(chats, self.template, self.endings, self.max_length, advance)
+            data = TokenizedFile(
+                chats, self.template, self.endings, self.max_length, advance, options
+            )
         self.reader.note(file, data.notes())
         return {chat.place: [*map(_example, tokens)] for chat, tokens in data.records}
 

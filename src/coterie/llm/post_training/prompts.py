@@ -12,7 +12,7 @@ from coterie.config.chat_options import ChatOptions
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.features.text_tokenizer import TextTokenizer
 from coterie.data.files.data_file import DataFile
-from coterie.data.files.sources import DataSource
+from coterie.data.files.sources import DataSource, reading
 from coterie.errors import JobError
 from coterie.llm.chat.chat_template import (
     PLAIN_RESPONSE,
@@ -37,7 +37,7 @@ from coterie.llm.responses.chat_format import ChatFormat
 from coterie.llm.training_data.chat_endings import Endings
 from coterie.llm.training_data.chat_forms import CONVERSATIONS
 from coterie.llm.training_data.chat_rendering import Turn, render_chat
-from coterie.llm.training_data.chat_tokens import HAS_MARKERS, LEFT_OUT
+from coterie.llm.training_data.chat_tokens import HAS_MARKERS, LEFT_OUT, describe_too_long
 from coterie.llm.training_data.chats import Chat
 from coterie.llm.training_data.choose_options import choose_options
 from coterie.llm.training_data.image_records import IMAGE_FIELDS
@@ -145,10 +145,14 @@ def _note_limits(spec: LanguageModelSpec, prompts: Sequence[Prompt], max_length:
     assert spec.online is not None
     wanted = spec.online.max_new_tokens
     lengths = [len(each.tokens) for each in prompts if len(each.tokens) + wanted > max_length]
+    limit = "The model's context"
+    remedy = "Shorten them"
+    if spec.max_length:
+        limit = f"--max-length {max_length}"
+        remedy = f"Raise it to {max(lengths, default=0) + wanted}"
     text = (
-        f"--max-length {max_length} leaves fewer than the {wanted} tokens of --max-new-tokens for "
-        f"the responses to {len(lengths):,} of {len(prompts):,} prompts. Raise it to "
-        f"{max(lengths, default=0) + wanted}, or lower --max-new-tokens."
+        f"{limit} leaves fewer than the {wanted} tokens of --max-new-tokens for the responses to "
+        f"{len(lengths):,} of {len(prompts):,} prompts. {remedy}, or lower --max-new-tokens."
     )
     return [text] if lengths else []
 
@@ -189,12 +193,15 @@ def _check_document(file: DataFile, records: Sequence[Sequence[Prompt]]) -> None
 def _fitting(
     reader: RecordReader[Any], file: DataFile, prompts: Sequence[Prompt], max_length: int
 ) -> list[Prompt]:
-    long = [each.place for each in prompts if len(each.tokens) >= max_length]
+    long = {each.place: len(each.tokens) + 1 for each in prompts if len(each.tokens) >= max_length}
+    if long and reader.spec.max_length is None:
+        with reading(file):
+            raise JobError(describe_too_long(long, max_length))
     text = (
         f"Skipped {len(long):,} prompts that leave no room for a response within --max-length "
         f"{max_length}"
     )
-    reader.note(file, note_places(text, long))
+    reader.note(file, note_places(text, [*long]))
     fitting = (each for each in prompts if len(each.tokens) < max_length)
     return [replace(each, place=f"{each.place} of {file}") for each in fitting]
 

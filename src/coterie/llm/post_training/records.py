@@ -139,10 +139,16 @@ class RecordReader(Generic[Item]):
         fraction = self.spec.validation
         if isinstance(fraction, str | list):
             is_scored = unseen(samples, Samples.of(map(inputs, held_out)))
+            known = {*map(tokens, train)}  # Prompts that are written differently may read alike.
+            is_scored &= [tokens(each) not in known for each in held_out]
             is_scored |= not self.spec.splits_by_content
             self.notes += note_left_out(is_scored, "prompts")
-            held_out = [*compress(held_out, is_scored)]
-            if num := sum(map({*map(tokens, train)}.__contains__, map(tokens, held_out))):
+            if not (held_out := [*compress(held_out, is_scored)]):
+                raise JobError(
+                    "The model reads every validation prompt as one that it is trained on. Name a "
+                    "file with other prompts, or raise --max-length."
+                )
+            if num := sum(tokens(each) in known for each in held_out):  # with `split_version` 1
                 self.notes.append(
                     f"{num:,} of {len(held_out):,} validation prompts are also trained on, so the "
                     "evaluation is too optimistic. Remove them from one of the files."

@@ -10,6 +10,7 @@ from coterie.data.pretrained.weights import ModelSource
 from coterie.llm.models.description import encoder_tensors
 from coterie.llm.models.remembered import remembered
 from coterie.llm.models.skeleton import chosen_targets, empty_model, with_empty_adapter
+from coterie.llm.training.new_tokens import end_layers, is_trained_in_full
 from coterie.llm.training.start_adapter import StartAdapter
 
 MAX_SHOWN_LAYERS = 12
@@ -23,6 +24,9 @@ def with_targets(spec: LanguageModelSpec, root: str | Path) -> LanguageModelSpec
     targets = [*(start.lora.targets or ())] if start else []
     if spec.lora.modules or not start:
         targets = [*dict.fromkeys([*targets, *chosen_targets(source, spec.lora)])]
+    if spec.lora.tokens:
+        ends = (each for each in end_layers(source) if not is_trained_in_full(each, spec.lora))
+        targets = [*dict.fromkeys([*targets, *filter(None, ends)])]
     lora = spec.lora.model_copy(update={"targets": targets})
     if start:
         start.check_fits(with_empty_adapter(empty_model(source), lora), lora)

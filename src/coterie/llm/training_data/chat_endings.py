@@ -45,7 +45,8 @@ class Endings:
         if content not in response and content in written:
             raise JobError(
                 f"The model's chat template writes {stop[0]!r}, which stops generation, before the "
-                "text of the response. Write the formatted conversations into a `text` field."
+                "text of the response. Write the formatted conversations into a `text` field, and "
+                "pass --columns text=text."
             )
         return response
 

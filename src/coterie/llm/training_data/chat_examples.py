@@ -77,6 +77,11 @@ class ChatExamples:
         """The number of tokens in the training examples, including those of prompts."""
         return sum(len(example["input_ids"]) for example in self.train)
 
+    @property
+    def longest_tokens(self) -> int:
+        """The length of the longest example."""
+        return max(len(example["input_ids"]) for example in (*self.train, *self.validation))
+
 
 def load_job_examples(
     spec: LanguageModelSpec, root: str | Path, tokenizer: Any, max_length: int
@@ -260,7 +265,7 @@ class ChatReader:
             size = sum(map(size_of, chats))
             with reading(path), progress(f"Tokenizing {path}", size) as advance:
                 data = TokenizedFile(
-                    chats, self.template, endings, self.max_length, advance, self.options.vision
+                    chats, self.template, endings, self.max_length, advance, self.options
                 )
             records += data.records
             self.notes += [(number, note) for note in data.notes()]
@@ -289,7 +294,7 @@ class ChatReader:
             if chosen or any(former(*each) != served(*each) for each in sample_responses(chats)):
                 note = (
                     "With this chat template, responses are not trained as the model is served. "
-                    "Set `task.data_version` to 4 in a new run."
+                    "Set `task.data_version` to 5 in a new run."
                 )
                 self.notes.append((None, note))
 
@@ -310,7 +315,7 @@ class ChatReader:
             self.notes.append((None, note))
             held_out = [train[n] for n in scored_records(len(train))]
         elif self.options.data_version == 1:
-            self._report_overlap(train, held_out, "Set `task.data_version` to 4 in a new run.")
+            self._report_overlap(train, held_out, "Set `task.data_version` to 5 in a new run.")
         sample, (tokens, *_) = held_out[0]
         if not sample.messages:
             text = self.tokenizer.decode(tokens.ids, skip_special_tokens=True)

@@ -16,10 +16,28 @@ PROMPTS = ("instruction", "prompt", "question", "input", "user")
 CONTEXTS = ("input", "context")  # appended to the prompt
 RESPONSES = ("output", "completion", "answer", "response", "assistant")
 SYSTEM_PROMPTS = ("system", "system_prompt")
+REASONINGS = (
+    *("reasoning_content", "reasoning", "reasoning_trace", "thinking", "thought", "thoughts"),
+    *("chain_of_thought", "cot", "complex_cot", "rationale"),
+)
+# These names count only in a record that lacks the usual ones.
+OTHER_PROMPTS = ("query", "problem", "inputs", "input_text", "questions", "human", "context")
+OTHER_RESPONSES = (
+    *("solution", "targets", "target", "target_text", "output_text", "outputs", "answers"),
+    *("reply", "bot", "gpt"),
+)
+TURN_LISTS = ("dialog", "dialogue", "turns", "utterances", "data")  # of alternating texts
+SPEAKERS = ("role", "from", "speaker")
+MESSAGE_TEXTS = ("content", "value", "text", "message")
+STANDARD_ROLES = ("system", "user", "assistant", "tool")
 FORMS = (
     *((name,) for name in CONVERSATIONS),
     *((prompt, response) for prompt in PROMPTS for response in RESPONSES),
     ("text",),
+)
+OTHER_FORMS = (
+    *((p, r) for p in (*PROMPTS, *OTHER_PROMPTS) for r in (*RESPONSES, *OTHER_RESPONSES)),
+    *((speaker, text) for speaker in SPEAKERS for text in MESSAGE_TEXTS),
 )
 PAIR_NAMES = (
     ("chosen", "rejected"),
@@ -35,6 +53,7 @@ COLUMN_NAMES = {
     "messages": CONVERSATIONS,
     "prompt": PROMPTS,
     "context": CONTEXTS,
+    "reasoning": REASONINGS,
     "response": RESPONSES,
     "system": SYSTEM_PROMPTS,
     "tools": ("tools",),
@@ -44,12 +63,19 @@ COLUMN_NAMES = {
 }
 NAME_COLUMNS = "Add them, or name your own, as in --columns prompt=NAME,response=NAME."
 SHAREGPT_ROLES = {
-    "human": "user",
-    **dict.fromkeys(("gpt", "bot", "model"), "assistant"),
+    **dict.fromkeys(("human", "prompter", "customer"), "user"),
+    **dict.fromkeys(("gpt", "chatgpt", "bing", "bard", "bot", "model", "ai", "agent"), "assistant"),
     **dict.fromkeys(("observation", "function_response", "tool_response"), "tool"),
 }
 CALL_ROLES = ("function_call", "tool_call")
 MAX_LITERAL_CHARS = 4_000_000  # Python's parser needs far more memory than the text.
+
+
+def standard_role(speaker: object) -> object:
+    """Return the role that a name such as `Human` stands for, or else the name."""
+    if not isinstance(speaker, str):
+        return speaker
+    return SHAREGPT_ROLES.get(name := speaker.strip().lower(), name)
 
 
 def is_filled(value: object) -> bool:

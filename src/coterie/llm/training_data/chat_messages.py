@@ -4,18 +4,28 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from itertools import cycle
 from typing import Any
 
 from coterie.errors import JobError
 from coterie.llm.chat.chat_template import check_text
 from coterie.llm.training_data.chat_forms import (
     CALL_ROLES,
+    CONVERSATIONS,
+    FORMS,
     KNOWN_FORMS,
-    SHAREGPT_ROLES,
+    MESSAGE_TEXTS,
+    OTHER_PROMPTS,
+    OTHER_RESPONSES,
+    PROMPTS,
+    RESPONSES,
+    SPEAKERS,
+    TURN_LISTS,
     are_messages,
     field_name,
     is_filled,
     parse_cell,
+    standard_role,
 )
 
 
@@ -42,8 +52,66 @@ def take(fields: dict[str, Any], names: Sequence[str]) -> tuple[str, Any]:
     return "", ""
 
 
+def give_usual_names(fields: dict[str, Any], needs_response: bool = True) -> None:
+    """Rename the conversation, or the prompt and response, of a record that has other names."""
+    if any(fields.keys() >= {*form} for form in FORMS if form != ("text",)):
+        return
+    values = {name: parse_cell(value) for name, value in fields.items()}
+    lists = [name for name, value in values.items() if _is_conversation(name, value)]
+    prompt = next((name for name in (*PROMPTS, *OTHER_PROMPTS) if name in fields), "")
+    response = next((name for name in (*RESPONSES, *OTHER_RESPONSES) if name in fields), "")
+    if prompt and (response or not (needs_response or "text" in fields)):
+        if prompt not in PROMPTS:
+            fields["prompt"] = fields.pop(prompt)
+        if response and response not in RESPONSES:
+            fields["response"] = fields.pop(response)
+    elif len(lists) == 1:
+        fields[CONVERSATIONS[0]] = fields.pop(lists[0])
+
+
+def _is_conversation(name: str, value: object) -> bool:
+    if not isinstance(value, list) or not value:
+        return False
+    if all(isinstance(each, str) for each in value):
+        return name in TURN_LISTS and len(value) > 1
+    return all(
+        isinstance(each, dict) and (not each.keys().isdisjoint(SPEAKERS) or _exchange(each))
+        for each in value
+    )
+
+
+def _exchange(item: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the messages of an item that holds a prompt with its response, as in XTuner's form."""
+    fields = fields_of(item)
+    if not fields.keys().isdisjoint(SPEAKERS):
+        return []
+    system = take(fields, ["system"])[1]
+    has_prompt, prompt = take(fields, (*PROMPTS, *OTHER_PROMPTS))
+    if not has_prompt or fields.keys().isdisjoint(names := (*RESPONSES, *OTHER_RESPONSES)):
+        return []
+    response = take(fields, names)[1]
+    return [
+        *([{"role": "system", "content": system}] if system else []),
+        {"role": "user", "content": prompt},
+        {**fields, "role": "assistant", "content": response},
+    ]
+
+
+def parse_turns(conversation: object) -> list[dict[str, Any]]:
+    """Convert a list of messages, of prompts with their responses, or of alternating texts."""
+    if not isinstance(conversation, list):
+        return parse_messages(conversation)
+    # An odd number of texts may start with a system prompt, or end without a response.
+    if len(conversation) % 2 == 0 and all(isinstance(each, str) for each in conversation):
+        pairs = zip(cycle(("user", "assistant")), conversation)
+        return [{"role": role, "content": text} for role, text in pairs]
+    if all(isinstance(each, Mapping) for each in conversation):
+        conversation = [message for each in conversation for message in _exchange(each) or [each]]
+    return parse_messages(conversation)
+
+
 def parse_messages(conversation: object) -> list[dict[str, Any]]:
-    """Convert ShareGPT's `from` and `value`, and its names of roles."""
+    """Convert ShareGPT's `from` and `value`, Gemini's `parts`, and other names of roles."""
     if not isinstance(conversation, list) or not all(isinstance(m, Mapping) for m in conversation):
         raise JobError(
             f"The messages are {conversation!r:.60}. Write them as a list of objects with `role` "
@@ -51,10 +119,11 @@ def parse_messages(conversation: object) -> list[dict[str, Any]]:
         )
     messages: list[dict[str, Any]] = []
     for message in map(fields_of, conversation):
-        role = take(message, ["role", "from"])[1]
-        role = role.strip().lower() if isinstance(role, str) else role
-        if message.get("content") is None:
-            message["content"] = message.pop("value", None)
+        role = standard_role(take(message, SPEAKERS)[1])
+        name = next((each for each in MESSAGE_TEXTS if message.get(each) is not None), "value")
+        message["content"] = message.pop(name, None)
+        if message["content"] is None and isinstance(message.get("parts"), list):
+            message["content"] = [*map(_typed_part, message.pop("parts"))]
         message = _from_typed_values(message, role)
         if message.get("weight") not in (None, 0, 1):
             raise JobError(f"A message has the weight {message['weight']!r:.20}. Use 0 or 1.")
@@ -68,8 +137,14 @@ def parse_messages(conversation: object) -> list[dict[str, Any]]:
                 turn = messages[-1]
                 turn["tool_calls"] = [*(turn.get("tool_calls") or ()), *message["tool_calls"]]
                 continue
-        messages.append({**message, "role": SHAREGPT_ROLES.get(str(role), role)})
+        messages.append({**message, "role": role})
     return messages
+
+
+def _typed_part(part: object) -> object:
+    if isinstance(part, str):
+        return {"type": "text", "text": part}
+    return {"type": next(iter(part), None), **part} if isinstance(part, dict) else part
 
 
 def _from_typed_values(message: dict[str, Any], role: object) -> dict[str, Any]:

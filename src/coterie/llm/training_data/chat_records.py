@@ -25,6 +25,7 @@ from coterie.llm.training_data.chat_forms import (
     are_messages,
     field_name,
 )
+from coterie.llm.training_data.chat_transcripts import Document
 
 FENCE = "```"
 _LIST_SEPARATOR = re.compile(r"[\s,]*")
@@ -152,7 +153,7 @@ def _text_records(text: str, forms: Forms) -> tuple[Records, list[str]]:
         return _json_records(text, forms)
     if len(_find_header(text.lstrip().partition("\n")[0], forms, 1)) > 1:
         return _table_records(text, forms)
-    return [("line 1", {"text": text.strip("\n")})], []
+    return [("line 1", {"text": Document(text.strip("\n"))})], []
 
 
 def _parquet_records(file: DataFile) -> Records:

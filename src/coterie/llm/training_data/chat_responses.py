@@ -38,7 +38,7 @@ _MARK = "CoterieMark"
 _END = "CoterieEnd"
 _NOT_FOUND = (
     "The model's chat template changes the response, so its tokens cannot be found. Write the "
-    "formatted conversations into a `text` field instead."
+    "formatted conversations into a `text` field, and pass --columns text=text."
 )
 
 
@@ -196,6 +196,14 @@ def reasoning_of(message: Message) -> str:
     """Return the reasoning in a message's fields, or "" if it has none."""
     texts = (value for name in REASONING_FIELDS if isinstance(value := message.get(name), str))
     return next(filter(None, map(str.strip, texts)), "")
+
+
+def with_reasoning_in_text(message: Message) -> Message:
+    """Write a response's reasoning before its answer, as the data of distilled models does."""
+    if message["role"] != "assistant" or not (reasoning := reasoning_of(message)):
+        return message
+    content = f"<think>\n{reasoning}\n</think>\n\n{message['content']}"
+    return {**without_fields(message, REASONING_FIELDS), "content": content}
 
 
 def _has_both(written: str, reasoning: str, content: str) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
@@ -11,7 +11,7 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.config.chat_options import Vision
+from coterie.config.chat_options import USUAL_TOKENS, ChatOptions
 from coterie.errors import JobError
 from coterie.llm.chat.chat_template import REASONING_FIELDS, ChatTemplate, without_fields
 from coterie.llm.chat.escaped_text import encode, has_breaks
@@ -20,8 +20,9 @@ from coterie.llm.chat.image_parts import IMAGES, images_of
 from coterie.llm.chat.markers import Markers
 from coterie.llm.training_data.chat_endings import Endings
 from coterie.llm.training_data.chat_rendering import Span, Turns, render_chat
-from coterie.llm.training_data.chat_responses import ServedTurns
+from coterie.llm.training_data.chat_responses import ServedTurns, with_reasoning_in_text
 from coterie.llm.training_data.chats import Chat
+from coterie.llm.training_data.choose_options import can_think
 from coterie.llm.training_data.former_rendering import FormerTurns
 from coterie.llm.training_data.image_examples import ExampleTokens, image_examples
 from coterie.llm.training_data.long_text import tokenize_long_text
@@ -30,6 +31,12 @@ from coterie.llm.training_data.record_parser import note_fields, note_places
 from coterie.llm.training_data.template_fields import TemplateFields
 
 BATCH_CHARS = 250_000
+# A text among several may be a formatted conversation, which must stay whole. Documents are split.
+MAX_WHOLE_TEXT_TOKENS = 4096
+REASONING_AS_TEXT = (
+    "The chat template has no place for reasoning, so it is trained between <think> and </think> "
+    "at the start of these responses. To train only the answers, pass its field to --ignore"
+)
 NO_REASONING = (
     "The reasoning of these responses is not trained on, because the chat template has no place "
     "for it after the prompt. To train it, switch thinking on, or use a model that thinks"
@@ -52,7 +59,7 @@ class TokenizedFile:
         endings: Endings | None,
         max_length: int,
         advance: Callable[[int], None],
-        vision: Vision | None = None,
+        options: ChatOptions,
     ) -> None:
         """Tokenize the chats. Without `endings`, they are rendered as in `data_version` 2."""
         self._chats = chats
@@ -63,16 +70,21 @@ class TokenizedFile:
         self._turns: Turns = ServedTurns(template, endings) if endings else FormerTurns(template)
         self._fields = TemplateFields(self._turns)
         self._labeller = Labeller(tokenizer, endings)
-        self._vision = vision
+        self._options = options
+        self._vision = options.vision
         self._template = template
         self._endings = endings
         self._with_markers: list[str] = []
         self._without_reasoning: list[str] = []
+        self._with_text_reasoning: list[str] = []
+        self._too_long: dict[str, int] = {}
         self._has_offsets = bool(getattr(tokenizer, "is_fast", False))
         self._skipped: list[str] = []
         self.truncated: list[str] = []
         self.records: list[Record] = []
         self._add_all()
+        if self._too_long:
+            raise JobError(describe_too_long(self._too_long, max_length) + self._about_images())
         if not self.records:
             raise JobError(
                 f"No response starts within the first {max_length} tokens of its conversation. "
@@ -95,6 +107,7 @@ class TokenizedFile:
         fields = [path for path in self._fields.unused if path in unused]
         return [
             *note_places(NO_REASONING, self._without_reasoning),
+            *note_places(REASONING_AS_TEXT, self._with_text_reasoning),
             *note_places(cut, self.truncated),
             *note_places(
                 f"Skipped because no response starts within {length} tokens", self._skipped
@@ -119,8 +132,9 @@ class TokenizedFile:
         """Yield batches of either conversations or texts. A long text is alone in its batch."""
         batch: list[tuple[Chat, str, list[Span]]] = []
         num_chars = 0
-        for chat in map(self._escaped, self._chats):
-            self._advance(0 if self._is_long(chat) else size_of(chat))
+        for written in self._chats:
+            self._advance(0 if self._is_long(written) else size_of(written))
+            chat = self._with_trainable_reasoning(self._escaped(written))
             for text, spans in self._render(chat):
                 num_chars += len(text)
                 if batch and (num_chars > BATCH_CHARS or bool(spans) != bool(batch[0][2])):
@@ -137,6 +151,19 @@ class TokenizedFile:
         if (messages, tools) != ([*chat.messages], chat.tools and [*chat.tools]):
             self._with_markers.append(chat.place)
         return replace(chat, messages=messages, tools=tools) if self._endings else chat
+
+    def _with_trainable_reasoning(self, chat: Chat) -> Chat:
+        """Move reasoning into the text of the responses, unless the template has a place for it."""
+        messages = [*map(with_reasoning_in_text, chat.messages)]
+        if self._options.data_version < 5 or messages == [*chat.messages] or self._can_think:
+            return chat
+        self._with_text_reasoning.append(chat.place)
+        return replace(chat, messages=messages)
+
+    @cached_property
+    def _can_think(self) -> bool:
+        assert self._endings is not None
+        return can_think(self._template, self._endings)
 
     @cached_property
     def _markers(self) -> Markers:
@@ -193,11 +220,14 @@ class TokenizedFile:
 
     def _add_conversation(self, chat: Chat, example: ExampleTokens) -> None:
         ids, is_label, prompt = example
+        if not self._options.truncates and is_label[self._max_length :].any():
+            self._too_long[chat.place] = int(is_label.nonzero()[0][-1]) + 1
+            return
         trained = is_label[1 : self._max_length].nonzero()[0]
         if len(trained) == 0:
             self._skipped.append(chat.place)
             return
-        if len(ids) > self._max_length:
+        if self._options.truncates and len(ids) > self._max_length:
             self.truncated.append(chat.place)
         if not self.records or self.records[-1][0] is not chat:
             self.records.append((chat, []))
@@ -210,9 +240,24 @@ class TokenizedFile:
             ids = np.append(ids, np.int32(eos))
         if len(ids) < 2:
             raise JobError(f"{chat.place.capitalize()}: The text has only one token. Remove it.")
-        for start in range(0, len(ids) - 1, self._max_length - 1):
-            piece = ids[start : start + self._max_length]
+        length = self._max_length
+        is_short = len(self._chats) > 1 and len(ids) <= MAX_WHOLE_TEXT_TOKENS
+        if not (self._options.truncates or is_short):
+            length = min(length, USUAL_TOKENS)
+        for start in range(0, len(ids) - 1, length - 1):
+            piece = ids[start : start + length]
             self.records.append((chat, [ExampleTokens(piece, np.ones(len(piece), np.bool_))]))
+
+
+def describe_too_long(lengths: Mapping[str, int], context: int) -> str:
+    """Return the error for records that exceed the model's context, given their lengths."""
+    first, *others = lengths
+    problem = (
+        f"{first.capitalize()}: The record needs {lengths[first]:,} tokens, but the model's "
+        f"context has {context:,}. Shorten or remove it, or choose a model with a longer context. "
+        f"To train on what fits, pass --max-length {context}."
+    )
+    return " ".join([problem, *note_places(f"{len(others):,} more are too long", others)])
 
 
 def size_of(chat: Chat) -> int:

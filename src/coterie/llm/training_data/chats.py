@@ -8,11 +8,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from coterie.config.chat_options import DEFAULT_OPTIONS, ChatOptions, ColumnRole
+from coterie.config.chat_options import DEFAULT_OPTIONS, ChatOptions, ColumnRole, Condition
+from coterie.data.features.text_tokens import count_words
 from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import files_of, reading
 from coterie.errors import JobError
-from coterie.llm.chat.chat_template import NO_VISION, Message, Tools, check_messages, check_text
+from coterie.llm.chat.chat_template import (
+    NO_VISION,
+    REASONING_FIELDS,
+    Message,
+    Tools,
+    check_messages,
+    check_text,
+)
 from coterie.llm.chat.image_parts import IMAGES, images_of, is_image_part
 from coterie.llm.training_data.chat_forms import (
     COLUMN_NAMES,
@@ -21,8 +29,10 @@ from coterie.llm.training_data.chat_forms import (
     FORMS,
     KNOWN_FORMS,
     NAME_COLUMNS,
+    OTHER_FORMS,
     PAIR_NAMES,
     PROMPTS,
+    REASONINGS,
     RESPONSES,
     SYSTEM_PROMPTS,
     are_messages,
@@ -36,25 +46,35 @@ from coterie.llm.training_data.chat_messages import (
     decode_arguments,
     fields_of,
     from_json,
+    give_usual_names,
     merge_repeated_prompt,
     messages_in_cell,
     parse_messages,
+    parse_turns,
     take,
 )
+from coterie.llm.training_data.chat_records import Records
+from coterie.llm.training_data.chat_transcripts import parse_transcript
 from coterie.llm.training_data.image_records import (
     NO_PROMPT,
     lists_images,
     with_full_paths,
     with_listed_images,
 )
+from coterie.llm.training_data.message_rows import join_message_rows
 from coterie.llm.training_data.record_parser import (
     RecordParser,
     note_fields,
     note_places,
     parse_file,
 )
+from coterie.llm.training_data.unused_texts import UnusedTexts
 
 MESSAGE_FIELDS = ("role", "content", "weight", "tool_calls")
+TRANSCRIPTS = (
+    "These texts are transcripts, so they are trained as conversations. To train them as plain "
+    "texts, pass --columns text=text"
+)
 MAX_TEXT_CHARS = 100_000_000
 # A conversation is rendered again for each response, and is tokenized in one piece.
 MAX_CONVERSATION_CHARS = 2_000_000
@@ -106,6 +126,8 @@ def read_chats(
                 if parser.excluded
                 else "No record has a response or a text to train on. Add the responses."
             )
+        if is_training and options.data_version > 4 and "response" not in options.columns:
+            parser.unused_texts.check()
     for chat in parser.chats if options.vision else ():
         with_full_paths(chat.messages, file.path.parent)
     return parser.chats, notes
@@ -114,7 +136,7 @@ def read_chats(
 def header_forms(options: ChatOptions) -> list[tuple[str, ...]]:
     """Return the sets of columns by which the header of a table is found."""
     own = tuple(map(field_name, options.columns.values()))
-    known = [*FORMS, *PAIR_NAMES]  # Pairs are read so that their refusal can say why.
+    known = [*FORMS, *PAIR_NAMES, *OTHER_FORMS]  # Pairs are read so that their refusal can say why.
     return [own, *known] if own else known
 
 
@@ -132,6 +154,8 @@ def parse_prompts(
         if "response" in options.columns and own:
             own["response"] = options.columns["response"]
         _rename(fields, own)
+        if options.data_version > 4 and "text" not in own:
+            give_usual_names(fields, needs_response=False)
         if lists_images(fields, options) and fields.keys().isdisjoint((*PROMPTS, *CONVERSATIONS)):
             if "text" not in fields:
                 raise JobError(NO_PROMPT)
@@ -168,6 +192,16 @@ class _Parser(RecordParser):
         self.chats: list[Chat] = []
         self._empty: list[str] = []
         self._unanswered: list[str] = []
+        self._transcripts: list[str] = []
+        self._row_notes: list[str] = []
+        self.unused_texts = UnusedTexts()
+
+    def joined(self, records: Records) -> Records:
+        if self.options.data_version > 4 and not self.options.columns:
+            paths = (field_name(Condition.parse(each).path) for each in self.options.keep)
+            kept = [path.partition(".")[0] for path in paths]
+            records, self._row_notes = join_message_rows(records, kept)
+        return records
 
     def names_in(self, record: Any) -> Iterable[str]:
         return (name for fields in _instances(fields_of(record)) for name in fields)
@@ -183,11 +217,13 @@ class _Parser(RecordParser):
             f"({len(self.excluded):,} in all)"
         )
         disregarded = (
-            "Responses are trained on even if they are marked as bad. Set `task.data_version` to 4 "
+            "Responses are trained on even if they are marked as bad. Set `task.data_version` to 5 "
             "to respect these fields"
         )
         unused = (path for path in marks.unused if path not in marks.used)
         return [
+            *self._row_notes,
+            *note_places(TRANSCRIPTS, self._transcripts),
             *note_places(excluded, self.excluded),
             *note_places("Skipped because there is no response or text to train on", self._empty),
             *note_places("The messages after the last response are not used", self._unanswered),
@@ -199,7 +235,15 @@ class _Parser(RecordParser):
         fields = {name: value for name, value in fields.items() if not self.marks.is_ignored(name)}
         replaced = _rename(fields, self.options.columns)
         self.marks.refuse_pairs(fields.items())
+        is_current = self.options.data_version > 4
+        if is_current and "text" not in self.options.columns:
+            give_usual_names(fields)
+        has_text = is_filled(fields.get("text"))
         chat = _take_chat(place, fields, self.options)
+        if has_text and chat.messages and "text" not in fields:
+            self._transcripts.append(place)
+        if is_current:
+            chat = _with_reasoning(chat, fields, is_named="reasoning" in self.options.columns)
         num_excluded = len(self.excluded)
         if not self.marks.allows_record(fields | replaced, bool(chat.messages)):
             self.excluded.append(place)
@@ -210,6 +254,9 @@ class _Parser(RecordParser):
             check_size(chat)
         if chat.responses or chat.text.strip():
             self.chats.append(chat)
+            if messages:
+                unused = {n: value for n, value in fields.items() if n not in self.marks.used}
+                self.unused_texts.add(messages, unused)
             if messages and messages[-1]["role"] != "assistant":
                 self._unanswered.append(place)
         elif len(self.excluded) == num_excluded:
@@ -233,6 +280,27 @@ class _Parser(RecordParser):
         paths_of = {name: IN_MESSAGE + name for name in extra if name != "content"}
         spent = {n for n, p in paths_of.items() if p in marks.used or marks.is_ignored(p)}
         return {name: value for name, value in message.items() if name not in spent}
+
+
+def _with_reasoning(chat: Chat, fields: dict[str, Any], is_named: bool) -> Chat:
+    """Move a record's reasoning into its last response, unless that response has its own."""
+    texts = {name: value for name in REASONINGS if isinstance(value := fields.get(name), str)}
+    # A single word, such as "on" or "high", is a setting with which the data was generated.
+    name = next((n for n, text in texts.items() if count_words(text) > (not is_named)), "")
+    positions = [n for n, each in enumerate(chat.messages) if each["role"] == "assistant"]
+    if not (name and positions):
+        return chat
+    response = chat.messages[positions[-1]]
+    content = str(response["content"])
+    if "</think>" in content or any(response.get(each) for each in REASONING_FIELDS):
+        return chat
+    reasoning = check_text(fields.pop(name), f"The field `{name}`").strip()
+    reasoning = reasoning.removeprefix("<think>").removesuffix("</think>").strip()
+    if reasoning in content:
+        return chat
+    messages = [*chat.messages]
+    messages[positions[-1]] = {**response, "reasoning_content": reasoning}
+    return replace(chat, messages=messages)
 
 
 def _without_ignored(messages: Sequence[Message], options: ChatOptions) -> list[Message]:
@@ -305,7 +373,10 @@ def _instances(fields: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _take_text(fields: dict[str, Any], names: Sequence[str]) -> str:
-    return _as_text(*take(fields, names))
+    name, value = take(fields, names)
+    if name in CONTEXTS and isinstance(value, list):  # such as passages, or a question's choices
+        return "\n".join(_as_text(name, each) for each in value)
+    return _as_text(name, value)
 
 
 def _as_text(name: str, value: object) -> str:
@@ -322,13 +393,17 @@ def _take_chat(place: str, fields: dict[str, Any], options: ChatOptions) -> Chat
             f"{KNOWN_FORMS}. {NAME_COLUMNS}{hint if names & {*PROMPTS, 'problem'} else ''}"
         )
     if conversation := take(fields, CONVERSATIONS)[1]:
-        messages = parse_messages(from_json(conversation, "The conversation"))
+        messages = parse_turns(from_json(conversation, "The conversation"))
     elif names.intersection(PROMPTS) and names.intersection(RESPONSES):
         messages = _take_exchange(fields, options.data_version)
     else:
         messages = []
     if not messages:
-        return Chat(place, text=_take_text(fields, ["text"]))
+        text = _take_text(fields, ["text"])
+        if options.data_version < 5 or "text" in options.columns:
+            return Chat(place, text=text)
+        if not (messages := parse_transcript(text)):
+            return Chat(place, text=text)
     if options.vision is not None:
         messages = [*map(dict, with_listed_images(messages, fields))]
     if (system := _take_text(fields, SYSTEM_PROMPTS)) and messages[0].get("content") != system:

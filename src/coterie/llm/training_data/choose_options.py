@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from coterie.config.chat_options import OptionValue
 from coterie.errors import JobError
-from coterie.llm.chat.chat_template import ChatTemplate
+from coterie.llm.chat.chat_template import QUESTION, REASONED_RESPONSE, ChatTemplate
 from coterie.llm.chat.template_options import Options, switches
 from coterie.llm.training_data.chat_endings import Endings
 from coterie.llm.training_data.chat_responses import CLOSING_TAG, ServedTurns, reasoning_of
@@ -39,6 +40,14 @@ def choose_options(
             break
         chosen |= candidates[best - 1]
     return chosen
+
+
+def can_think(template: ChatTemplate, endings: Endings) -> bool:
+    """Return whether the template has a place for reasoning with some setting of its switches."""
+    plain = replace(template, variables={})
+    responses = [(Chat("", [QUESTION, REASONED_RESPONSE]), 1)]
+    variants = (plain.with_variables(each) for each in ({}, *switches(plain)))
+    return any(_cost(each, endings, responses)[1] == 0 for each in variants)
 
 
 def sample_responses(chats: Sequence[Chat]) -> list[Response]:

@@ -44,9 +44,13 @@ class RecordParser(ABC):
         """Return the names of a record's fields."""
         return fields_of(record)
 
+    def joined(self, records: Records) -> Records:
+        """Return the records to parse, each of which may stand for several rows of the file."""
+        return records
+
     def add_all(self, records: Records) -> None:
         """Parse all records, so that one error can list every bad one."""
-        for place, record in records:
+        for place, record in self.joined(records):
             try:
                 self._names.update(self.names_in(record))
                 self.add(place, record)

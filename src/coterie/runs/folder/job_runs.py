@@ -30,7 +30,7 @@ COPIED_KEYS = (*TRAINING_KEYS, "root", "script.path", "federation", "knowledge")
 # A run fills these in.
 PINNED_KEYS = re.compile(
     r"[._]revision\.$|\.(template_date|(space|data|model|balance|split)_version)\.$"
-    r"|^task\.lora\.targets\."
+    r"|^task\.(lora\.(targets|tokens)|longest_tokens)\."
 )
 ALL_KEYS = (*TRAINING_KEYS, "until", "strategy", "federation", "knowledge")
 

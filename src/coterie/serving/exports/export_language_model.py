@@ -217,11 +217,11 @@ class _Trained:
         return model
 
     def _untie(self, pretrained: TensorFiles) -> dict[str, ReadRows]:
-        """Untie the weights of which an adapter has trained a copy, and return their readers."""
+        """Untie the weights that an adapter has changed or copied, and return their readers."""
         state = self.named.state_dict(keep_vars=True)
-        copied = {state[self.rename(name)] for name in self.weights} if self.adapter else set()
+        changed = [*self.weights, *lora_layers_of(self.adapter)] if self.adapter else []
         untied: dict[str, ReadRows] = {}
-        for tensor in copied:
+        for tensor in {state[self.rename(name)] for name in changed}:
             names = [name for name, each in state.items() if each is tensor]
             for name in names if len(names) > 1 else ():
                 stored = next(each for each in names if each in pretrained.index)

@@ -38,6 +38,7 @@ from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 from coterie.llm.training.loss import mean_loss
 from coterie.llm.training.packing import count_labels
+from coterie.llm.training.step_memory import MAX_EXAMPLE_TOKENS
 from coterie.llm.training_data.chat_examples import image_files, tokenize_file
 from coterie.machine.compute.precision import FLOAT16_REMEDY
 from coterie.machine.dependencies.torch_modules import device_of
@@ -57,7 +58,6 @@ from coterie.serving.outputs.task_scores import TaskEvaluation
 from coterie.tasks.building.table_task import read_evaluated, reading_history
 
 DEFAULT_LABEL = "label"
-DEFAULT_MAX_TOKENS = 1024  # for a model that states no limit
 REGRESSION_LOSSES = (
     *("mse_loss", "l1_loss", "smooth_l1_loss", "huber_loss"),
     *("MSELoss", "L1Loss", "SmoothL1Loss", "HuberLoss"),
@@ -181,9 +181,9 @@ def _evaluate_conversations(
     tokenizer = find_tokenizer(trained, use.tokenizer, use.template_options)
     spec = trained.source.spec
     module = cast(Any, trained.module)
-    limits = [max_tokens(trained.module, tokenizer)]
-    limits.append(spec.max_length if isinstance(spec, LanguageModelSpec) else DEFAULT_MAX_TOKENS)
-    options = getattr(spec, "chat_options", ChatOptions(data_version=1))
+    limits = [max_tokens(trained.module, tokenizer), MAX_EXAMPLE_TOKENS]
+    limits.append(spec.max_length if isinstance(spec, LanguageModelSpec) else None)
+    options = getattr(spec, "chat_options", ChatOptions(data_version=1, truncates=False))
     if not options.has_former_prompts:
         options = replace(options, vision=find_vision(trained))
     stop_ids = listed_ids(module.generation_config.eos_token_id)

@@ -33,7 +33,9 @@ class OnlineTask(ObjectiveTask):
         tools = self.functions.tool_schemas()
         super().__init__(job, data := PostTrainingData.load(spec, job.root, tools))
         self.dialogue = Dialogue(data.tokenizer, data.end_tokens, settings, data.max_length, tools)
-        self.teacher = TeacherModel.of(spec, job.root) if spec.distillation else None
+        self.teacher = None
+        if spec.distillation:
+            self.teacher = TeacherModel.of(spec, job.root, data.max_length)
         self.max_lag = 0 if job.exact else settings.max_lag
         self.online_work = self._online_work()
         self.work = self.online_work.training

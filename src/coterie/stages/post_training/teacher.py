@@ -48,11 +48,14 @@ class TeacherModel:
     adapter: StartAdapter | None = None
 
     @classmethod
-    def of(cls, spec: LanguageModelSpec, root: str | Path) -> TeacherModel:
-        """Describe a job's teacher without reading weights, or raise JobError if it is unfit."""
+    def of(cls, spec: LanguageModelSpec, root: str | Path, length: int) -> TeacherModel:
+        """Describe a job's teacher without reading weights. It has to read `length` tokens.
+
+        Raises:
+            JobError: If the teacher is unfit.
+        """
         assert spec.distillation is not None
         name = spec.distillation.teacher
-        length = max_length(spec, root)
         own = teacher_spec(spec).model_copy(update={"max_length": length})
         source = ModelSource.of(own, root)
         tokenizer = load_tokenizer(source.name, source.commit, spec.trust_remote_code)

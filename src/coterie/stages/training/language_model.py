@@ -115,6 +115,7 @@ class SplitLanguageModel(PretrainedSplit):
         self.warnings: Sequence[str] = self.data.examples.notes
         if spec.precision.endswith("16") and job.agents.local:  # This device may be slow in it.
             self.warnings = self.data.remarks(torch.nn.Identity())
+        self.warnings = (*self.data.check_learning(torch.nn.Identity()), *self.warnings)
         self._can_pack = traits_of(self.source).can_pack
         if unpacked := unpacked_warning(self._can_pack, self.size.params):
             self.warnings = (*self.warnings, unpacked)

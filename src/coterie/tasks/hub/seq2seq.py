@@ -23,6 +23,7 @@ from coterie.errors import JobError
 from coterie.llm.training_data.labelled_records import read_labelled, text_pair
 from coterie.machine.compute.host_copies import to_device
 from coterie.machine.dependencies.torch_modules import IGNORED, device_of
+from coterie.runs.log.event_text import join_some
 from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.hub.base import HubTraining, digest
 from coterie.tasks.hub.padding import SKIPPING_PASS_TOKENS, can_skip_padding, skipping_padding
@@ -70,6 +71,8 @@ class Seq2Seq(HubTraining):
         )
         config = load_config(locate_pretrained(spec, self.root))
         pairs, notes = tokenize_pairs(texts, labels, self.processor, config, spec.max_length)
+        if spec.max_length is None:
+            _check_whole_labels(pairs, labels, self.processor, data)
         warn(data, notes)
         return pairs
 
@@ -95,6 +98,21 @@ class Seq2Seq(HubTraining):
 
     def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]:
         return {TEST_LOSS: fmean(*zip(*outputs, strict=True))}
+
+
+def _check_whole_labels(
+    pairs: Sequence[Pair], labels: Sequence[str], tokenizer: Any, data: DataSource
+) -> None:
+    """Refuse truncated labels, from which the model would learn to stop in the middle of a text."""
+    longest = max((len(tokens) for _, tokens in pairs), default=0)
+    rows = [row for row, (_, tokens) in enumerate(pairs) if len(tokens) == longest]
+    lengths = TextTokenizer(tokenizer, is_target=True).lengths([[labels[n] for n in rows]], longest)
+    if cut := [str(row + 1) for row, length in zip(rows, lengths, strict=True) if length > longest]:
+        raise JobError(
+            f"{data}: The model writes at most {longest} tokens, but these records have longer "
+            f"labels: {join_some(cut, ', ')}. Shorten or remove them. To train on what fits, pass "
+            f"--max-length {longest}."
+        )
 
 
 def _check_languages(tokenizer: Any, source: str) -> None:
