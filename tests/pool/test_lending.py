@@ -27,6 +27,7 @@ from coterie.machine.limits.resources import Gpu
 from coterie.machine.processes.parent_process import is_alive
 from coterie.pool import port
 from coterie.transport.control.keys import CoordinatorKeys
+from coterie.transport.control.paired_keys import paired_key
 from coterie.transport.control.port_forwarder import PAIRING_PORT_VARIABLE, PortForwarder
 from coterie.transport.pairing import server
 from coterie.transport.pairing.assignments import Assignment, DeviceState, WorkspaceAccess
@@ -318,7 +319,7 @@ def test_an_idle_machine_joins_its_owners_runs_beside_the_pool(setup, monkeypatc
     setup.lend("--threads=1")
     inviter, forwarder, pairing = setup.open_run()
     (start,) = setup.starts(1)
-    assert start["key"] == inviter.key.text()
+    assert start["key"] == paired_key(inviter.key, *inviter.store.pairings("agent")).text()
     assert start["arguments"] == [forwarder.endpoint, "--name=laptop", "--threads=1"]
     setup.until(lambda: "outside this pool" in setup.device.held)
     set_pause(math.inf)

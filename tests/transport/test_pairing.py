@@ -18,6 +18,7 @@ from coterie.cli.machines import join_code
 from coterie.errors import JoinError
 from coterie.machine.network.addresses import split_host_port
 from coterie.transport.control.keys import CoordinatorKeys
+from coterie.transport.control.paired_keys import paired_key
 from coterie.transport.control.port_forwarder import (
     PAIRING_SIGNATURE,
     PortForwarder,
@@ -303,6 +304,14 @@ def test_pairing_again_replaces_the_permissions_and_secrets_stay_private(start_r
     assert PairingStore().pairings() == []
 
 
+def test_a_paired_machine_never_gets_the_runs_own_key(start_run):
+    run = start_run()
+    certificate = OwnKey.make(is_run=False).certificate
+    given = run.outcome(run.code, REQUEST.model_copy(update={"certificate": certificate}))
+    assert given == paired_key(run.inviter.key, *run.store.pairings()).text()
+    assert given != run.inviter.key.text()
+
+
 def store_as_0_8(store, role, name, **fields):
     pairing = {"id": "0a0b", "secret": "ab" * 32, "peer": {"name": name, "machine_id": "cd" * 32}}
     store.folder.mkdir(parents=True, exist_ok=True)
@@ -323,7 +332,8 @@ def test_pairings_of_0_8_become_pinned_keys(start_run, monkeypatch, has_memory_f
     for _ in range(2):
         (owner,) = store.pairings()
         grant = request_grant(run.endpoint, (owner.id, owner.keys), REQUEST)
-        assert (grant.key, owner.arguments) == (run.inviter.key.text(), ["--accept-code"])
+        key = paired_key(run.inviter.key, *run.store.pairings())
+        assert (grant.key, owner.arguments) == (key.text(), ["--accept-code"])
     assert not any("ab" * 32 in path.read_text() for path in paths)
     store.add(owner.model_copy(update={"arguments": []}))
     assert [each.arguments for each in store.pairings()] == [[]]

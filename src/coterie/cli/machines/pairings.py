@@ -37,10 +37,7 @@ def pairings(
         elif found := PairingStore().revoke(revoke):
             lines = [f"Revoked the pairing {each.id} with {each.peer.name}." for each in found]
             if any(each.role == "agent" for each in found):
-                lines.append(
-                    "That machine now leaves its work, but the key of its current run remains "
-                    "valid until the run ends."
-                )
+                lines.append("Your runs and your pool no longer admit that machine.")
         else:
             raise JobError(f"There is no pairing with {revoke}. List them with `coterie pairings`.")
         rows = [

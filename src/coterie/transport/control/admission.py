@@ -3,6 +3,7 @@
 A run has up to three keys: one for its own processes, one for other agents, and a temporary one,
 which is stored as `guest.key`. ZeroMQ keeps accepting the temporary key after it expires, because
 agents that it admitted have to reconnect. They are recognised by their secret process identity.
+A paired machine has a key of its own, which stands for one of these until the pairing is revoked.
 """
 
 from __future__ import annotations
@@ -19,12 +20,14 @@ from coterie.errors import JoinError
 from coterie.runs.log.process_logs import COORDINATOR
 from coterie.transport.control.keys import JoinKey, write_secret
 from coterie.transport.control.messages import SERVER
+from coterie.transport.control.paired_keys import PairedKeys
 
 # These files are in the run folder.
 RUN_KEY_FILE = "join.key"
 GUEST_KEY_FILE = "guest.key"
 ADMITTED_FILE = "guests"
 OWN_KEY_FILE = "own.key"  # for the processes that the run starts itself
+REVOKED = "The owner of the run has revoked this machine's pairing."
 
 
 @dataclass
@@ -47,14 +50,23 @@ class Admission:
     admitted_ids: set[bytes] = field(default_factory=set)
     own_key: bytes | None = None  # for the run's own processes, which may use any name
     own_names: frozenset[str] = frozenset()  # names that other agents may not use
+    _paired: PairedKeys = field(default_factory=PairedKeys, init=False, compare=False)
 
     def is_known(self, key: bytes) -> bool:
         """Check whether a client's public key, in Z85, is known."""
-        return key in self.join_keys or key in filter(None, (self.guest_key, self.own_key))
+        return self._origin(key) is not None
+
+    def _origin(self, key: bytes) -> bytes | None:
+        """Return the run's key that a client's key is or stands for, or None."""
+        if key in self.join_keys or key in (self.guest_key, self.own_key):
+            return key
+        return self._paired.origin(key, [*self.join_keys, *filter(None, [self.guest_key])])
 
     def refusal(self, identity: bytes, key: bytes, now_s: float) -> str:
         """Return the reason for refusing an agent, or "" if it is admitted."""
-        if self.guest_key is None or key != self.guest_key or identity in self.admitted_ids:
+        if (origin := self._origin(key)) is None:  # It was known when it connected.
+            return REVOKED
+        if origin != self.guest_key or identity in self.admitted_ids:
             return ""
         if reason := self.expiry(key, now_s):
             return reason
@@ -65,7 +77,7 @@ class Admission:
 
     def expiry(self, key: bytes, now_s: float) -> str:
         """Return a refusal if a key has expired, or "". This admits nobody."""
-        if key != self.guest_key or now_s <= self.guest_until_s:
+        if now_s <= self.guest_until_s or self._origin(key) != self.guest_key:
             return ""
         return (
             f"The temporary key expired {(now_s - self.guest_until_s) / 60:.1f} minutes ago. "

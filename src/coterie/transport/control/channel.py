@@ -36,7 +36,7 @@ from coterie.transport.connection.locator import Locator, addresses_environment
 from coterie.transport.connection.probe import PROBE_REQUEST, ProbeResponse, probe
 from coterie.transport.connection.sockets import sender_key
 from coterie.transport.connection.zero_copy import tracked_frame
-from coterie.transport.control.admission import Admission, to_agent_name
+from coterie.transport.control.admission import REVOKED, Admission, to_agent_name
 from coterie.transport.control.agent_names import NAME_REQUEST_START, AgentNames, NameRequest
 from coterie.transport.control.encoding import (
     BadMessage,
@@ -447,6 +447,7 @@ class ControlServer:
         self.endpoint = self.port_forwarder.endpoint  # host:port
         self.has_workspace = False  # see `ProbeResponse`
         self._names = AgentNames()
+        self._revoked: set[bytes] = set()  # the identities of which the coordinator has been told
 
     def wait(self, timeout_s: float, wakeup: socket.socket) -> None:
         """Wait for a message, for a byte on `wakeup`, or for the timeout."""
@@ -469,6 +470,9 @@ class ControlServer:
             if not refusal:
                 break
             self.refuse(identity, refusal)
+            if refusal == REVOKED and identity not in self._revoked:
+                self._revoked.add(identity)
+                return identity, BadMessage(refusal)  # The coordinator then evicts that agent.
         try:
             message = decode_from_agent(frames)
         except BadMessage as error:

@@ -24,7 +24,7 @@ from coterie.transport.connection.dialer import TICK_S, Dialer
 from coterie.transport.connection.handshake import Handshake
 from coterie.transport.connection.locator import Locator
 from coterie.transport.connection.shutdown import terminate
-from coterie.transport.connection.sockets import Listener
+from coterie.transport.connection.sockets import Listener, sender_key
 from coterie.transport.connection.zero_copy import send_without_copy
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
@@ -102,6 +102,8 @@ class CallServer:
         self._open: dict[str, dict[bytes, asyncio.Future[Buffers]]] = {}  # by name and number
         self._on_part: dict[tuple[str, bytes], Callable[[Buffers], object]] = {}
         self._numbers = itertools.count(1)
+        self._admission = admission
+        self._keys: dict[str, bytes] = {}  # by name
         keys = keys or CoordinatorKeys.make()
         self._listener = Listener(
             zmq.asyncio.Context(), CALLS, keys.server_secret, admission.is_known, router_mandatory=1
@@ -178,19 +180,27 @@ class CallServer:
 
     async def _send(self, name: str, frames: Frames) -> bool:
         """Send frames to a process, and return whether it was still connected."""
-        try:
-            await send_without_copy(self._router, [name.encode(), *frames])
+        is_sent = name not in self._keys or self._admission.is_known(self._keys[name])
+        try:  # A process whose pairing has been revoked gets only a goodbye.
+            await send_without_copy(
+                self._router, [name.encode(), *(frames if is_sent else [GOODBYE])]
+            )
         except zmq.ZMQError:
+            is_sent = False
+        if not is_sent:
             self.forget(name)
-            return False
-        return True
+        return is_sent
 
     async def _receive(self) -> None:
         while True:
             identity, *frames = await self._router.recv_multipart(copy=False)
             name = identity.bytes.decode(errors="replace")
             number, *buffers = [frame.buffer for frame in frames] or [memoryview(READY)]
-            if bytes(number) == READY:
+            if frames:
+                self._keys[name] = sender_key(frames[0])
+            if not self._admission.is_known(self._keys.get(name, b"")):
+                await self._send_away(name, GOODBYE)
+            elif bytes(number) == READY:
                 self.forget(name)  # calls in flight were lost with the connection
                 self._open[name] = {}
                 self._on_ready(name, buffers)

@@ -23,6 +23,7 @@ from coterie.transport.connection.dialer import TICK_S, Dialer
 from coterie.transport.connection.handshake import Handshake
 from coterie.transport.connection.locator import Locator
 from coterie.transport.connection.sockets import Listener
+from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import Inbox
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.keys import KEY_LENGTH, JoinKey, is_key
@@ -311,7 +312,8 @@ class RelayServer(Mailbox):
         self._num_rejected = 0
         self._peers: dict[str, _PeerQueue] = {}
         _, secret = zmq.curve_keypair()
-        self._listener = Listener(zmq.Context(), RELAY, secret, frozenset(agent_keys).__contains__)
+        admission = Admission(frozenset(agent_keys))
+        self._listener = Listener(zmq.Context(), RELAY, secret, admission.is_known)
         self._router: zmq.Socket[bytes] = self._listener.socket
         self.address = self._listener.address  # host:port#key, for `ServerTransport`
         self._thread = threading.Thread(target=self._serve, daemon=True)

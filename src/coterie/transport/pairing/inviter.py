@@ -16,6 +16,7 @@ from typing import ClassVar
 from coterie.errors import JoinError
 from coterie.transport.control.admission import to_agent_name
 from coterie.transport.control.keys import JoinKey
+from coterie.transport.control.paired_keys import paired_key
 from coterie.transport.pairing import codes
 from coterie.transport.pairing.codes import Code, CodeBook
 from coterie.transport.pairing.exchange import (
@@ -46,7 +47,8 @@ class InvitationState:
 class Inviter:
     """Responds to key exchanges, which may run in parallel threads.
 
-    Agents all receive `key`. A federation instead has `guest_keys`, each of which is sent once.
+    Agents receive `key`, or one that is derived from it if they are paired. A federation instead
+    has `guest_keys`, each of which is sent once.
     A run that `is_starting` has a code but no key, so machines are told to wait until `admit`.
     """
 
@@ -153,7 +155,7 @@ class Inviter:
 
     def _grant_to_paired(self, pairing: StoredPairing, request: Request) -> Grant:
         assert self.key is not None
-        return Grant(key=self.key.text(), run_id=self._run_id)
+        return Grant(key=paired_key(self.key, pairing).text(), run_id=self._run_id)
 
     def _respond_to_code(self, session: Session, opening: Opening) -> None:
         with self._lock:
@@ -201,6 +203,9 @@ class Inviter:
         self.skip_guest(self._guest)
         self.tell(f"{name} has used the code.")
         if pairing:
+            if (stored := self._find(pairing.id)) is None:
+                return Grant(refusal="storage")
+            key = paired_key(key, stored)
             self.tell(
                 f"{name} will also join your pool and your later runs with --invite. To prevent "
                 f"that, run: coterie pairings --revoke {name}"

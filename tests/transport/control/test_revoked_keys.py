@@ -1,0 +1,116 @@
+"""A revoked pairing ends on every channel of a run, even for a machine that does not leave."""
+
+import asyncio
+import socket
+from contextlib import closing
+
+import pytest
+
+from coterie.transport.control import paired_keys
+from coterie.transport.control.admission import REVOKED, Admission
+from coterie.transport.control.channel import ControlClient, ControlServer, make_identity
+from coterie.transport.control.encoding import BadMessage
+from coterie.transport.control.keys import CoordinatorKeys, JoinKey
+from coterie.transport.control.messages import Heartbeat
+from coterie.transport.data.calls import CallAnswerer, CallLost, CallServer
+from coterie.transport.fetch.broker import FetchBroker
+from coterie.transport.fetch.client import FetchClient
+from coterie.transport.fetch.endpoint import FetchError
+from coterie.transport.pairing.exchange import Identity
+from coterie.transport.pairing.store import PairingStore, StoredPairing
+from coterie.transport.pairing.tls import OwnKey, PinnedKeys
+
+KEYS = CoordinatorKeys.make()
+
+
+@pytest.fixture(autouse=True)
+def _own_store(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setattr(paired_keys, "RECHECK_S", -1.0)
+
+
+def pair(name, key=KEYS.join_key):
+    keys = PinnedKeys(own=OwnKey.make(is_run=True), peer_certificate="00")
+    peer = Identity(name=name, machine_id=name.encode().hex())
+    pairing = StoredPairing(id=name.encode().hex(), keys=keys, peer=peer, role="agent")
+    PairingStore().add(pairing)
+    return paired_keys.paired_key(key, pairing)
+
+
+def admission():
+    return Admission(frozenset({KEYS.join_key.agent_public}))
+
+
+def test_only_the_revoked_machines_key_is_refused():
+    admitted, keys = admission(), [pair("ann"), pair("bob"), KEYS.join_key]
+    assert all(admitted.is_known(each.agent_public) for each in keys)
+    PairingStore().revoke("ann")
+    assert [admitted.refusal(b"x", each.agent_public, 0.0) for each in keys] == [REVOKED, "", ""]
+    assert not admitted.is_known(pair("eve", CoordinatorKeys.make().join_key).agent_public)
+
+
+def test_a_paired_key_expires_with_the_temporary_key():
+    temporary = JoinKey.for_same_server(KEYS.join_key)
+    admitted = Admission(frozenset(), temporary.agent_public, guest_until_s=100.0)
+    key = pair("ann", temporary).agent_public
+    assert not admitted.refusal(b"first", key, 99.0)
+    assert "expired" in admitted.refusal(b"second", key, 101.0)
+
+
+def test_open_connections_get_no_more_files():
+    key = pair("ann")
+    with (
+        closing(server := ControlServer("127.0.0.1:0", KEYS)),
+        closing(broker := FetchBroker(server.port_forwarder, KEYS, admission())),
+        closing(client := FetchClient(server.endpoint, key, "ann")),
+    ):
+        broker.provide("samples", lambda name, body: b"sample")
+        assert client.request("samples", b"").result() == b"sample"
+        PairingStore().revoke("ann")
+        with pytest.raises(FetchError, match="revoked"):
+            client.request("samples", b"").result()
+
+
+def test_the_coordinator_evicts_a_connected_agent():
+    key = pair("ann")
+    wakeup, other_end = socket.socketpair()
+
+    def receive():
+        while (received := server.receive()) is None:
+            server.wait(0.1, wakeup)
+        return received[1]
+
+    with (
+        wakeup,
+        other_end,
+        closing(server := ControlServer("127.0.0.1:0", KEYS)),
+        closing(agent := ControlClient(server.endpoint, key, make_identity("ann"))),
+    ):
+        assert isinstance(receive(), Heartbeat)
+        PairingStore().revoke("ann")
+        agent.send(Heartbeat())
+        assert isinstance(receive(), BadMessage)
+        assert agent.next_message().reason == REVOKED
+
+
+def test_a_replica_or_stage_gets_no_more_requests():
+    seen = []
+
+    async def answer(frames):
+        seen.append(bytes(frames[0]))
+        return [b"done"]
+
+    async def call():
+        key, is_ready = pair("ann"), asyncio.Event()
+        server = CallServer(admission(), lambda *_: is_ready.set(), keys=KEYS)
+        replica = asyncio.create_task(CallAnswerer(server.address, key, "ann").run(answer))
+        await is_ready.wait()
+        await server.call("ann", [b"first"])
+        PairingStore().revoke("ann")
+        with pytest.raises(CallLost):
+            await server.call("ann", [b"second"])
+        await replica
+        await server.close()
+
+    asyncio.run(call())
+    assert seen == [b"first"]
