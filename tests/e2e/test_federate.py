@@ -82,13 +82,14 @@ def test_guests_leave_and_die_and_the_run_goes_on(clinics):
     ("unit", "is_secure"), [("record", True), ("guest", True), ("guest", False)]
 )
 def test_privacy(clinics, unit, is_secure):
-    privacy = {"epsilon": 8, "unit": unit, "secure_aggregation": is_secure}
+    epsilon = 8 if unit == "record" else 100  # A smaller one would ruin a model of three guests.
+    privacy = {"epsilon": epsilon, "unit": unit, "secure_aggregation": is_secure}
     owner = federate(clinics, f"privacy={json.dumps(privacy)}", "until.rounds=10")
     guests = [join(clinics, name, "--yes") for name in CLINICS]
     summary = clinics.finish(owner).answer
     assert [clinics.finish(guest).code for guest in guests] == [0, 0, 0]
     assert (summary["rounds"], summary["refusals"], summary["guest_scores"]) == (10, 0, {})
-    assert 7.5 < summary["privacy"]["epsilon"] <= 8
+    assert 0.9 * epsilon < summary["privacy"]["epsilon"] <= epsilon
     assert len([*clinics.runs.glob("*/privacy.json")]) == (3 if unit == "record" else 1)
     (north,) = clinics.runs.glob("clinics-north-*")
     sent = {e["message"]["kind"] for e in clinics.events(north.name) if e["kind"] == "sent"}

@@ -1,7 +1,8 @@
 """Plans the noise of a private federation, and predicts whether the model can learn through it.
 
-Clipping limits how far the data can move the model. A run is warned if its noise moves the model
-further than that, even if all updates point in the same direction.
+Clipping limits how far the data can move the model. The model is useless if the noise moves it
+further than that, even if all updates point in the same direction. A simulation only warns of this,
+because it shows the cost without spending a real guest's budget.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import math
 
 from coterie.config.job import Job
+from coterie.errors import JobError
 from coterie.federation.terms import sent_scores
 from coterie.sync.privacy.accountant import Releases, budget_of, calibrate, noise_of
 
@@ -48,6 +50,12 @@ def guest_noise_warning(job: Job, num_values: int) -> str:
         f"{ratio:,.1f} times as large as all of their updates. Set `privacy.unit: record`. "
         f"Guest-level privacy needs more than {math.ceil(num * ratio):,} guests for this job."
     )
+
+
+def check_guest_noise(job: Job, num_values: int) -> None:
+    """Raise JobError if real guests would spend their privacy on a useless model."""
+    if problem := guest_noise_warning(job, num_values):
+        raise JobError(f"{problem} No budget has been spent. To measure the cost, use --simulate.")
 
 
 def record_noise_warning(job: Job, num_values: int, num_records: int) -> str:

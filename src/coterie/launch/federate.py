@@ -15,6 +15,7 @@ from coterie.config.task_section import PretrainedSpec
 from coterie.data.samples.split_record import SplitRecord, current_record, following
 from coterie.errors import CoterieError, JobError
 from coterie.federation.networked import NetworkLink
+from coterie.federation.noise_forecast import check_guest_noise
 from coterie.federation.owner import OwnerAgent, owner_task
 from coterie.federation.server import FederatedRun, GuestLink
 from coterie.federation.simulated import SimulatedLink, simulated_data, simulated_holdout
@@ -147,6 +148,8 @@ def launch_federation(
     if is_simulated:
         link: GuestLink = SimulatedLink(owner, simulated_data(owner, None, history))
     else:
+        if saved is None:
+            check_guest_noise(job, owner.layout.size)
         terms = owner.terms().model_copy(update={"lineage_id": history.lineage_id})
         link = NetworkLink(terms, owner.settings.names, job.listen, job.given_keys)
     own_split = split if len(split.trained) else None

@@ -522,7 +522,12 @@ def _take_part(
     folder = options.edge or options.runs / f"{job.name}-{name}-{connection.run_id}"
     make_run = EdgeRun if options.edge else GuestRun
     run = make_run(name, OwnData(file, terms, job), options.allow or (), folder, print)
-    if run.warning and not options.yes:
+    if run.warning and (options.yes or not sys.stdin.isatty()):
+        raise JoinError(
+            "This machine has too few records for a useful model, so it has spent none of their "
+            "privacy budget. If the other guests have more, join on a terminal without --yes."
+        )
+    if run.warning:
         _ask_consent()
     if options.edge:
         agreed.write(folder)
