@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import glob
+import os
 from collections.abc import Collection
+from itertools import islice
 from pathlib import Path
 
 from coterie.config.data_names import is_on_hub, split_part
@@ -20,6 +23,18 @@ def data_paths(job: Job) -> dict[str, list[str]]:
 def model_paths(job: Job) -> dict[str, list[str]]:
     """Return the names of a built-in task's pretrained models, which may be folders, by key."""
     return job.task.model_paths if job.task else {}
+
+
+def named_paths(job: Job) -> list[Path]:
+    """Return the paths of a job's data and models, and those among a script's arguments."""
+    named = (*data_paths(job).values(), *model_paths(job).values())
+    names = [split_part(name)[0] for names in named for name in names if not is_on_hub(name)]
+    paths = [os.path.join(job.root, name) for name in names]
+    patterns = (each for each in paths if not os.path.exists(each))
+    paths += [found for each in patterns for found in islice(glob.iglob(each, recursive=True), 100)]
+    for word in job.script.args if job.script else ():
+        paths += filter(None, {word, word.partition("=")[2]})
+    return [Path(each) for each in paths if os.path.exists(each)]
 
 
 def paths_outside_root(job: Job, allowed_modules: Collection[str] = ()) -> list[str]:

@@ -83,6 +83,7 @@ async def receive_temporarily(
 def _download(context: StageContext, listing: WeightsListing, folder: Path) -> None:
     assert context.fetch is not None
     with suppress(OSError):  # The download explains what is wrong with the disk.
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)  # It may be private.
         model_cache.mark_used(folder, listing.model)
     Download(
         partial(context.fetch, WEIGHT_BLOCKS),

@@ -147,6 +147,7 @@ class ModelReceiver:
         remedy = model_cache.DISK_REMEDY
         with download_lock(folder):
             with suppress(OSError):  # The download explains what is wrong with the disk.
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)  # It may be private.
                 model_cache.mark_used(folder, request.name)
             try:
                 Download(request_block, folder, what, remedy, similar_files, peers=chain).run(files)

@@ -25,6 +25,7 @@ from coterie.cli.output import (
 from coterie.cli.training.finetune import parse_columns
 from coterie.errors import JobError
 from coterie.launch.protect_inputs import check_outputs
+from coterie.machine.files.private_files import as_private_as
 from coterie.machine.host.keep_awake import keep_awake
 from coterie.machine.processes.signals import interrupted_by_sigterm
 
@@ -220,6 +221,7 @@ def _score_language_models(
     if options.loss and options.reward:
         raise JobError("--loss cannot be combined with --reward. Use one of them.")
     data = DataSource.of(files)
+    read: list[Path] = []
     if (out := options.out) is not None:
         if out.suffix != ".jsonl" or not out.parent.is_dir():
             raise JobError(f"--out is {out}. Name a .jsonl file in a folder that exists.")
@@ -235,7 +237,8 @@ def _score_language_models(
         options.encoding,
         out,
     )
-    return evaluate_language_models(sources, data, choices, options)
+    with as_private_as(read, out):
+        return evaluate_language_models(sources, data, choices, options)
 
 
 def needs_one_machine(

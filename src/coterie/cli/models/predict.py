@@ -24,6 +24,7 @@ from coterie.errors import JobError
 from coterie.launch.protect_inputs import check_outputs, recording_reads
 from coterie.machine.console.standard_streams import check_encodable
 from coterie.machine.dependencies.torch_import import import_torch, keep_freed_memory
+from coterie.machine.files.private_files import as_private_as
 from coterie.machine.host.keep_awake import keep_awake
 from coterie.machine.processes.signals import interrupted_by_sigterm
 
@@ -129,14 +130,15 @@ def _predict_test_samples(
     needs_file = options.uses_agents, options.outputs, options.temperature, options.schema
     if any(needs_file) or suffix in (".parquet", ".npy"):
         raise JobError("These options apply to an input file, but none is given. Add the file.")
-    check_files(ModelSource.find(source, runs), [], out := options.out)
+    check_files(found := ModelSource.find(source, runs), [], out := options.out)
     with recording_reads() as read:
         model = options.open_model(source, runs)
         check_probabilities(model.name, getattr(model, "logits", None), options)
         rows = [*predict_test_samples(model, source, runs, options.probabilities)]
     if out:
         check_outputs([out], read)
-        write_predictions(rows, out)
+        with as_private_as([found.path], out):
+            write_predictions(rows, out)
         write_output({"path": str(out), "samples": len(rows)}, [f"Wrote {out}."])
     else:
         _print(model, rows, as_csv(rows) if suffix == ".csv" else None, write_output)
@@ -201,7 +203,8 @@ def export(
         path = out or Path(f"{model.name}{SUFFIXES[to]}")
         inputs = [ModelSource.find(source, runs).path, *read]
         check_outputs([path, path.with_suffix(".json")], inputs)
-        found = export_model(model, to, path)
+        with as_private_as(inputs[:1], path):
+            found = export_model(model, to, path)
         write_output(
             {
                 "path": str(found.path),
@@ -237,12 +240,14 @@ def _export_folder(
     tokenizer = options.use_keys.get("tokenizer")
     if not options.model and is_language_export(found, merge):
         check_outputs(replaced, [found.path, *base_location(found).glob("*")])
-        opener = export_language_model(found, options.step, folder, tokenizer, merge=merge)
+        with as_private_as([found.path], folder):
+            opener = export_language_model(found, options.step, folder, tokenizer, merge=merge)
         if merge:
             say_once(requantization_warning(found))
     else:
         with recording_reads() as read:
             trained = load_trained(found, options.step, device="cpu", model=options.model or None)
         check_outputs(replaced, [found.path, *read])
-        opener = export_folder(trained, folder, tokenizer, merge=merge)
+        with as_private_as([found.path], folder):
+            opener = export_folder(trained, folder, tokenizer, merge=merge)
     return {"path": str(folder), "opens_with": opener}, [f"Wrote {folder}. Load it with {opener}"]

@@ -11,6 +11,7 @@ from coterie.data.files.sources import DataSource
 from coterie.errors import JobError
 from coterie.launch.inference.batch_settings import PredictSettings
 from coterie.launch.protect_inputs import check_outputs, recording_reads
+from coterie.machine.files.private_files import as_private_as
 from coterie.serving.forecast_model import ForecastModel
 from coterie.serving.inputs.input_forms import as_run_reads
 from coterie.serving.loading.source import Source
@@ -41,6 +42,8 @@ def predict_future(
     with reading_history(as_run_reads(data, model.spec, settings.encoding), model.spec) as history:
         rows = [*as_rows(model.forecast(history))]
     if out:
-        check_outputs([out], [source.path, *read, *(file.path for file in data.files())])
-        write_predictions(rows, out)
+        inputs = [source.path, *(file.path for file in data.files())]
+        check_outputs([out], [*inputs, *read])
+        with as_private_as(inputs, out):
+            write_predictions(rows, out)
     return model, rows

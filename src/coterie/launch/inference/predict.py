@@ -21,6 +21,7 @@ from coterie.launch.inference.batch_settings import PredictSettings
 from coterie.launch.protect_inputs import check_outputs, recording_reads
 from coterie.machine.compute.devices import announce_device
 from coterie.machine.dependencies.torch_import import rare_collections
+from coterie.machine.files.private_files import as_private_as
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.serving.batch.ids import IdColumn
 from coterie.serving.batch.messages import REQUEST, Part
@@ -68,7 +69,9 @@ def predictions(
     check_files(source := Source.find(name, runs), paths, out)
     is_hidden = out is not None and any(p.resolve() in out.resolve().parents for p in paths)
     kept = out and out.with_name("." * is_hidden + f"{out.name}.partial")
+    inputs = [source.path, *paths, *(file.path for path in paths for file in files_of(path)[:100])]
     with (
+        as_private_as(inputs, out),
         recording_reads() as read,
         Batch.open(source, settings, order, kept, settings.resume) as batch,
     ):

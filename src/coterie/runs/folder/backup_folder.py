@@ -42,7 +42,7 @@ class BackupFolder:
         self.path = next(f for f in folders if not f.exists() or (f / BACKUP_MARK).exists())
         self.inputs = self.path / INPUTS
         self.incoming = self.path / INCOMING
-        self.path.mkdir(parents=True, exist_ok=True)
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         (self.path / BACKUP_MARK).touch()
 
     @property

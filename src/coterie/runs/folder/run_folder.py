@@ -11,10 +11,12 @@ from typing import Annotated, Any, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from coterie.config.data_paths import named_paths
 from coterie.config.job import Job, dump_job, load_job, read_job_values
 from coterie.config.run_names import BASE_FILES_FOLDER
 from coterie.errors import CheckpointError, CoterieError, JobError
 from coterie.machine.files.atomic_file import atomic_write
+from coterie.machine.files.private_files import restrict
 from coterie.migrations.events import lacks_first_settings
 from coterie.runs.changed_settings import changed_settings
 from coterie.runs.checkpoints import checkpoint
@@ -166,6 +168,7 @@ def open_run_folder(
             run_folder = resumed_folder or reserved or reserve_folder(runs, job.name)
             stack.enter_context(exclusive_use(run_folder))
             release_backup(run_folder)
+            restrict(run_folder, [*named_paths(job), *([Path(parent.folder)] if parent else [])])
             job_file = run_folder / "job.yaml"
             previous_job = job_file.read_text("utf-8") if job_file.exists() else None
             write_job_file(run_folder, dump_job(job))
