@@ -150,7 +150,6 @@ def test_each_rank_finds_the_files_of_all_processes_after_a_barrier(tmp_path, en
         assert (run.wait(), agent.wait()) == (0, 0), run.output
     assert "rank 0 finds child-0 child-1 saved-0 saved-1" in run.output
     assert "rank 1 finds child-0 child-1 saved-0 saved-1" in agent.output
-    assert "`async_op=True` does not wait" in run.output
     assert "incomplete" not in run.output
 
 

@@ -102,6 +102,14 @@ def trainer_methods(module, monkeypatch):
     trainer_patches(adapter, monkeypatch)
 
 
+def saved_state(module, _):
+    trainer = library("transformers.trainer").Trainer
+    plain = trainer.save_model
+    with module.mark_saved_state(None):
+        assert trainer.save_model is not plain
+    assert trainer.save_model is plain
+
+
 def trainer_figures(module, _):
     trainer = SimpleNamespace(current_flos=0, state=SimpleNamespace(), floating_point_ops=len)
     trainer._total_train_tokens, trainer._metrics = 0, {"train": {}}

@@ -70,6 +70,11 @@ class Machines:
                 sync.report()
                 sync.work()
                 sync.report()
+        self.read_all()
+
+    def read_all(self):
+        for sync in self.syncs.values():
+            sync.read([*sync.files.offered.all()])
 
     @property
     def screen(self):
@@ -315,6 +320,7 @@ def test_a_new_main_process_gets_the_files_and_only_its_own_are_sent(machines):
     assert contents(m.laptop) == {"stale.pt": "x"}
     is_main.set()
     sync.await_files()
+    m.read_all()
     m.run("laptop", "open('log', 'a').write('2')")
     sync.close()
     assert contents(m.desk) == {"log": "12"}

@@ -3,7 +3,7 @@
 import os
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import chdir, contextmanager
+from contextlib import chdir, contextmanager, nullcontext
 from types import SimpleNamespace
 
 from coterie.coordinator.files.script_files import FolderHub
@@ -12,6 +12,7 @@ from coterie.scripts.folder_scan import FolderScan
 from coterie.scripts.folder_sync import FolderSync
 from coterie.scripts.ranks.files.barriers import FileBarrier
 from coterie.scripts.ranks.files.folder_uses import FolderUses
+from coterie.scripts.read_on_demand import ReadOnDemand
 from coterie.scripts.write_watcher import WriteWatcher, record_after_kill
 from coterie.transport.fetch.endpoint import ProviderUnavailable
 
@@ -103,12 +104,21 @@ class TwoFolders:
     @contextmanager
     def rank(self, name):
         """Let this thread act as the rank of one machine."""
-        with chdir(self.top / name), self.watchers[name].install():
+        watcher = self.watchers[name]
+        demand = ReadOnDemand(watcher.files, self.sync.read)
+        fetching = demand.install() if name == "laptop" else nullcontext()
+        with chdir(self.top / name), watcher.install(), fetching:
             yield
 
     def step(self):
         for watcher in self.watchers.values():
-            watcher.uses.note_step()
+            watcher.note_step()
+
+    def seen_on(self, name):
+        """Return the files that the rank of a machine finds if it reads all of them."""
+        if name == "laptop":
+            self.sync.read([*self.sync.files.offered.all()])
+        return contents(self.top / name)
 
     def barrier(self, here="desk"):
         """Pass a barrier, in which this thread is the rank of one machine."""
@@ -144,16 +154,18 @@ class TwoFolders:
             watcher.finish()
         self.is_idle = True
         self.sync.close()
-        self.hub.finish(str)
-        return "\n".join(self.hub.notes)
+        return self._conclude()
 
     def lose_laptop(self):
         """End the run without another message from the laptop, and return the summary's notes."""
         self.is_idle = True
         self.hub.exchange(self._num_attempts, [])
         self.hub._peers["laptop"].heard_s -= 60
+        return self._conclude()
+
+    def _conclude(self):
         self.hub.finish(str)
-        return "\n".join(self.hub.notes)
+        return "\n".join(filter(None, [*self.hub.notes, self.hub.failure]))
 
 
 def contents(folder):

@@ -178,6 +178,12 @@ _SCRIPTS = (
         "Scripts with real ranks",
         lambda job: False,
         Restriction(
+            "backup_on",
+            "`backup_on` together with `--no-share-data`",
+            "Their checkpoints hold variables such as the current batch.",
+            "Remove one of them.",
+        ),
+        Restriction(
             "strategy",
             "strategies that do more than take equal local steps and compress",
             "Ranks cannot use unequal steps, a server, groups, gossip, fragments, overlap, "

@@ -96,12 +96,6 @@ def summary_notes(run: Run) -> list[str]:
         return []
     if earlier:
         notes.append(f"The script's main process moved from {' to '.join([*earlier[-3:], name])}.")
-    role = run.progress.main_role
-    if role.home or (name == role.agent and run.own_agents and run.is_remote(name)):
-        notes.append(
-            f"The script ended on {name}. Look there for files that it wrote outside the project "
-            "folder, because those are not sent."
-        )
     return notes
 
 

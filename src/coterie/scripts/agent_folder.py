@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from coterie.agents.runtime.preemption import before_leaving
@@ -17,10 +18,12 @@ from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles, stam
 from coterie.scripts.folder_scan import FolderScan
 from coterie.scripts.folder_sync import FolderSync
 from coterie.scripts.ranks.contract import SnapshotSettings
-from coterie.scripts.ranks.files.requests import FileRequestServer
+from coterie.scripts.ranks.files.requests import FileRequestServer, fetch_files
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.scripts.ranks.restore.earlier_files import EarlierFiles
 from coterie.scripts.ranks.restore.quiet import QuietScript
+from coterie.scripts.read_on_demand import ReadOnDemand
+from coterie.scripts.saved_state import mark_saved_state
 from coterie.scripts.saving import await_checkpoint
 from coterie.scripts.write_watcher import WriteWatcher, unwatched
 from coterie.transport.fetch.client import FetchClient
@@ -32,6 +35,7 @@ class AgentFolder:
 
     staging_folder: Path | None  # of a local agent, in the run folder
     connect: Callable[[], FetchClient] | None  # of a joined agent
+    withholds_data: bool = False  # whether only the state of training may reach other machines
 
     @contextmanager
     def for_ranks(self) -> Iterator[tuple[WrittenFiles | None, str]]:
@@ -42,7 +46,7 @@ class AgentFolder:
         with closing(sync := FolderSync(self.connect(), Path.cwd())):
             before_leaving.append(sync.close)
             sync.start()
-            with closing(FileRequestServer(sync.pass_barrier)) as server:
+            with closing(FileRequestServer(sync.pass_barrier, sync.read)) as server:
                 yield sync.files, server.address
 
     def watch_script(
@@ -58,6 +62,8 @@ class AgentFolder:
             if (files := self._local_files()) is None:
                 return list
             (watcher := WriteWatcher(files)).install()
+            if self.withholds_data:
+                mark_saved_state(watcher)
             root = files.folder.with_name(KEPT_FOLDER)
             since_s = first_step_s(files.folder.parent)
             return _guard_set_up(watcher, root / name, since_s, is_resumed)
@@ -80,6 +86,11 @@ class AgentFolder:
         watcher = WriteWatcher(sync.files, is_main, catch_up, scan=scan)
         watcher.exchange = sync.exchange
         watcher.install()
+        if self.withholds_data:
+            mark_saved_state(watcher)
+        if sync.files.is_joined:  # A loader's worker cannot use this process's connection.
+            server = FileRequestServer(sync.pass_barrier, sync.read)
+            ReadOnDemand(sync.files, partial(fetch_files, server.address), catch_up).install()
         if scan is not None:
             watcher.start_scanning()
         sync.start()
@@ -132,7 +143,8 @@ def _keep_files(
         earlier.close()  # Its links still cover what native code deletes.
 
     results = (Path(each) for each in paths if _time_s(each) >= since_s)
-    trained = {each for path in results for each in (path, *path.parents)}
+    offered = (Path(each) for each, at_s in files.offered_times_s().items() if at_s >= since_s)
+    trained = {each for path in (*results, *offered) for each in (path, *path.parents)}
 
     def is_result(path: str) -> bool:
         """Return whether to protect a path. A resumed set-up may write its settings anew."""
@@ -155,7 +167,7 @@ def _keep_files(
 
 
 def _change_times_s(files: WrittenFiles) -> list[float]:
-    return [time_s for time_s in map(_time_s, files.paths()) if time_s]
+    return [*filter(None, map(_time_s, files.paths())), *files.offered_times_s().values()]
 
 
 def _time_s(path: str) -> float:

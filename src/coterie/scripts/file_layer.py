@@ -25,6 +25,7 @@ class Policy(IntEnum):
     """A call passes the policies in this order, and its audit events travel back in reverse."""
 
     OBSERVE = auto()  # notes that the script saves, so that a snapshot can follow
+    FETCH = auto()  # brings the files of other machines
     GUARD = auto()  # writes weights atomically, unless the agent has missed steps
     PROTECT = auto()  # drops changes to existing files while a script catches up
     HIDE = auto()  # hides the results of earlier attempts
@@ -59,6 +60,7 @@ class Calls(Enum):
     LIST_ENTRIES = ("os:scandir",)
     GLOB = ("pathlib:Path.glob", "pathlib:Path.rglob")
     RUN_PROGRAM = ("subprocess:run", "subprocess:call", "os:system")  # They wait for its end.
+    START_PROCESS = ("multiprocessing.process:BaseProcess.start",)
 
 
 _FILE_POSITIONS = {

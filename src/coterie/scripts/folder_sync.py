@@ -5,14 +5,12 @@ One thread reports to the run, so that it hears from this agent while the other 
 
 from __future__ import annotations
 
-import os
-import shutil
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from coterie.errors import CoterieError, quoted
@@ -27,13 +25,13 @@ from coterie.runs.folder.written_files import (
     stamp_of,
     timestamp_ns,
 )
+from coterie.scripts.folder_fetch import ABSENCE_S, FolderFetch
 from coterie.scripts.saving import paths_being_saved
 from coterie.scripts.write_watcher import unwatched
 from coterie.transport.fetch import shared_folder as shared
 from coterie.transport.fetch.client import FetchClient
-from coterie.transport.fetch.download import Block, Download, list_blocks
-from coterie.transport.fetch.endpoint import ProviderUnavailable
-from coterie.transport.fetch.files import describe
+from coterie.transport.fetch.download import Block, list_blocks
+from coterie.transport.fetch.endpoint import FetchError, ProviderUnavailable
 from coterie.transport.fetch.shared_folder import (
     Entries,
     Entry,
@@ -45,12 +43,11 @@ from coterie.transport.fetch.shared_folder import (
 from coterie.transport.fetch.upload import Upload
 
 POLL_S = 0.25
-ABSENCE_S = 15.0  # of the run, after which a transfer is given up until the next try
+MAX_WRITING_S = 120.0  # for which a reader waits while another machine rewrites a file
 RETRY_S = 3.0  # after the run has put off a file; it doubles each time
 CLOCK_DRIFT_NS = 50_000  # between two reports
 MAX_OFFERED = 200
 MAX_ANNOUNCED = 1000
-MAX_QUIET_BYTES = 10**7  # Each barrier may bring a few lines of a log.
 WITHOUT_CONTENT = ("link", "moved", "folder")
 
 
@@ -69,7 +66,6 @@ class FolderSync:
         self._status_number = 0
         self._reporting = threading.Lock()
         self._reported_uses: dict[tuple[str, str], FolderUse] = {}
-        self._set_aside: dict[str, str] = {}  # the versions of such files, by name
         order = self._report(FolderStatus(), wait_s=None)
         # In the run's own folder, the script's files are already in place, and share its records.
         records = Path(order.records)
@@ -77,6 +73,7 @@ class FolderSync:
         folder = records if self._is_at_hub else project / JOINED_FOLDER / order.run_id
         self.files = WrittenFiles(project, folder)
         self._folder = shared.SharedFolder(self.files, client.name, is_hub=False)
+        self._fetch = FolderFetch(client, self._folder)
         self.is_main = is_main
         self._may_write = is_main is None
         self._is_current = False
@@ -213,7 +210,11 @@ class FolderSync:
                 as_unicode(each.name): each.version * (each.state != "open") for each in unsent
             },
             notes=[*map(as_unicode, [*self._notes])],
-            uses=uses,
+            stranded=sorted(self._folder.stranded)[:MAX_ANNOUNCED],
+            uses=[
+                each.model_copy(update={"time_ns": max(0, each.time_ns + self._clock_offset_ns)})
+                for each in uses
+            ],
             done_order=done_order,
             may_write=self._may_write,
             has_ranks=self.is_main is None,
@@ -239,7 +240,7 @@ class FolderSync:
     @contextmanager
     def _turn(self) -> Iterator[None]:
         """Wait for the other agents that use this folder, and pass on the notes afterwards."""
-        self.files.folder.mkdir(parents=True, exist_ok=True)
+        self.files.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not (ignored := self.files.folder / ".gitignore").exists():
             ignored.write_text("*\n", "ascii")
         with ExitStack() as stack, unwatched():
@@ -379,61 +380,32 @@ class FolderSync:
     # -- fetching ---------------------------------------------------------------------------------
 
     def fetch(self, is_at_barrier: bool = False) -> None:
-        """Bring this folder up to date with that of the run's machine."""
-        versions = {
-            name: record.version
-            for name, record in self.files.records.all().items()
-            if as_unicode(name) == name
-            if self.files.own(name) or (record.state == "folder" and self._is_folder(name))
-        }
-        if is_at_barrier:  # A file that was set aside is not downloaded again at each barrier.
-            versions = self._set_aside | versions
-        request = shared.KnownVersions(versions=versions, is_at_barrier=is_at_barrier).encode()
-        listing = Entries.decode(self._client.request(shared.LISTING, request, ABSENCE_S).result())
-        if self._is_at_hub:  # The response only says that earlier writers have sent their files.
-            return
-        entries = [
-            each.model_copy(update={"written_ns": max(1, each.written_ns - self._clock_offset_ns)})
-            for each in shared.in_order(listing.entries)
-        ]
-        try:
-            with self._turn() if entries else nullcontext():
-                self._receive(entries)
-        except OSError as error:
-            for entry in entries:
-                self._folder.refuse(entry, error.strerror or str(error))
-            self._notes.extend(self._folder.take_notes())
+        """Learn which files the other machines have changed, and fetch those that cannot wait."""
+        with unwatched():
+            self._fetch.clock_offset_ns = self._clock_offset_ns
+            changes = self._fetch.list_changes(is_at_barrier)
+            # In the run's folder, the response only says that earlier writers have finished.
+            if self._is_at_hub or not (changes or self.files.offered.all()):
+                return
+            try:
+                with self._turn():
+                    self._fetch.apply(changes)
+            except OSError as error:
+                raise FetchError(
+                    f"Cannot store the script's files in {self.files.project}: {error.strerror}."
+                ) from None
 
-    def _is_folder(self, name: str) -> bool:
-        return (self.files.project / name).is_dir()
-
-    def _receive(self, entries: Sequence[Entry]) -> None:
-        folder = self._folder
-        folder.begin_receiving()
-        files = [each for each in entries if each.state in ("finished", "unfinished")]
-        wanted = [each for each in files if folder.receive(each, None, True, False) == "send"]
-        download = Download(
-            lambda block: self._client.request(shared.BLOCKS, block, ABSENCE_S),
-            *(folder.incoming, "the script's files", "Free some space."),
-            shows_progress=sum(each.info.num_bytes for each in wanted) > MAX_QUIET_BYTES,
-        )
-        problem = ""
-        try:
-            if wanted:
-                download.run({key_of(each.name): each.info for each in wanted})
-        except ProviderUnavailable:
-            raise
-        except CoterieError as error:
-            problem = str(error)
-        for entry in wanted:
-            content = folder.incoming / key_of(entry.name)
-            if not problem or (content.is_file() and describe(content) == entry.info):
-                os.utime(content, ns=(entry.mtime_ns, entry.mtime_ns))
-                is_done = folder.receive(entry, content, True, False) == "done"
-                if is_done and not self.files.own(entry.name):
-                    self._set_aside[entry.name] = entry.version
-            else:
-                folder.refuse(entry, problem)
-        for entry in () if problem else entries[len(files) :]:
-            folder.receive(entry, None, True, False)
-        shutil.rmtree(folder.incoming, ignore_errors=True)
+    def read(self, names: Collection[str]) -> None:
+        """Fetch the files that the script is about to use, or raise FetchError."""
+        deadline_s = time.monotonic() + MAX_WRITING_S
+        while True:
+            with self._lock, self._turn():
+                names = self._fetch.read(names)
+            if not names:
+                return
+            if time.monotonic() > deadline_s:
+                raise FetchError(
+                    f"{shared.name_files(names)} has not arrived within {MAX_WRITING_S:.0f} s, "
+                    "because another machine keeps writing it. Call a barrier before you read it."
+                )
+            time.sleep(POLL_S)

@@ -27,6 +27,7 @@ import psutil
 
 from coterie.machine.files.open_files import flush_open_files
 from coterie.runs.folder.written_files import (
+    FILE_TIME_ERROR_NS,
     NODE_COPY_VARIABLE,
     UNWATCHED,
     Record,
@@ -71,6 +72,7 @@ class _ThreadState(threading.local):
     is_ignored = False
     opened: list[_Write] | None = None  # by the current call of `open`
     has_opener = False
+    saves_state = False
 
 
 _thread = _ThreadState()
@@ -164,6 +166,7 @@ class WriteWatcher:
         self.tables: set[str] = set()  # the names of logs that are rewritten when they gain columns
         self._open_logs = weakref.WeakKeyDictionary[Any, str]()
         self._poller: threading.Thread | None = None
+        self._first_step_ns: int | None = None  # of a rank
 
     def install(self) -> ExitStack:
         """Watch this process's writes, also in its exit handlers, unless the result is closed."""
@@ -200,6 +203,12 @@ class WriteWatcher:
         stack.callback(_watchers.remove, self)
         return stack
 
+    def note_step(self) -> None:
+        """Count a rank's optimizer step. What it saves from now on is a result of training."""
+        self._first_step_ns = self._first_step_ns or timestamp_ns() - FILE_TIME_ERROR_NS
+        if self.uses:
+            self.uses.note_step()
+
     def finish(self) -> None:
         """Count the files that are still open as finished, because the script has ended."""
         if writes := [each for each in self._writes if each.pid == os.getpid()]:
@@ -224,14 +233,17 @@ class WriteWatcher:
                 is_elsewhere = not path.is_relative_to(self.files.project)
             is_cache = any(UNWATCHED.fullmatch(p) or p in CACHE_FOLDERS for p in path.parts)
             if is_elsewhere and not is_cache and path.is_file():
-                self._withhold(path.as_posix(), ELSEWHERE)
+                is_setting = any(part.startswith(".") for part in path.parts)  # of some tool
+                result = "" if is_setting else self._as_result(path.as_posix(), stamp_of(path))
+                self._withhold(path.as_posix(), ELSEWHERE, result=result)
 
     def _withhold_hidden(self, scan: FolderScan) -> None:
         """Have the run name the hidden folders in which the script has left files here."""
-        for path in list(self._created) if self._is_main() else ():
+        for path in reversed([*self._created]) if self._is_main() else ():
             found = HIDDEN_FOLDER.match(self.name_of(path))
             if found and os.path.isfile(path) and os.path.getsize(path):  # A lock is empty.
-                self._withhold(found[0], HIDDEN)
+                result = self._as_result(self.name_of(path), stamp_of(path))
+                self._withhold(found[0], HIDDEN, result=result)
         for name in scan.changed_hidden_folders() if self._is_main() else ():
             self._withhold(name, HIDDEN, may_be_foreign=True)
 
@@ -250,6 +262,23 @@ class WriteWatcher:
         finally:
             self._saved.close()
             self._saved = None
+
+    @contextmanager
+    def saving_state(self, file: object = None) -> Iterator[None]:
+        """Mark what this thread writes within the block, and an open `file`, as free of data."""
+        is_outermost = file is None and not _thread.saves_state
+        if is_outermost:  # What native code has written so far is something else.
+            self.scan(skips_open="all")
+        name = self._name_inside(getattr(file, "name", None)) if hasattr(file, "write") else ""
+        for write in (each for each in self._writes if each.record.name == name and each.is_new):
+            write.record = replace(write.record, is_state=True)
+        before, _thread.saves_state = _thread.saves_state, True
+        try:
+            yield
+            if is_outermost:
+                self.scan(skips_open="all")
+        finally:
+            _thread.saves_state = before
 
     def prepare_barrier(self, is_thorough: bool) -> None:
         """Record all that has been written so far, before the ranks exchange their files.
@@ -297,6 +326,7 @@ class WriteWatcher:
                 if self._has_room(each.name):
                     record = new_record(each.name, state, each.stamp)
                     record = replace(record, written_ns=self._now_ns(), overwritten=each.earlier)
+                    record = replace(record, is_native=True, is_state=_thread.saves_state)
                     self._put(record, changed_ns := int(each.stamp.split()[1]))
                     self._note_filled(each.name, changed_ns)
             for name in found.deleted:
@@ -493,7 +523,7 @@ class WriteWatcher:
             self._note_created(path)
         if not name:
             if not path.startswith(self._prefix) and (name := self.name_of(given)):
-                self._withhold(name, OUTSIDE, stamp)
+                self._withhold(name, OUTSIDE, stamp, result=self._as_result(name))
             return None
         if not is_own:
             self._withhold(name, CHANGED, stamp)
@@ -506,6 +536,8 @@ class WriteWatcher:
         )
         record = replace(record, state="open", pid=os.getpid(), was_finished=was_finished)
         record = replace(record, is_flushed=False, is_appended=appends)
+        is_state = _thread.saves_state or (record.is_state and not (truncates or appends))
+        record = replace(record, is_state=is_state, is_renamed=False)
         if own is None:
             record = replace(record, overwritten=stamp)
         if self.uses:
@@ -586,6 +618,7 @@ class WriteWatcher:
         is_output = old_name and self._scan and self._scan.is_unrecorded_output(old_name, stamp)
         if record is None and (source in self._created or is_output):
             record = new_record(name, "finished", stamp)
+            record = replace(record, is_native=bool(is_output), is_state=_thread.saves_state)
         if record is not None:
             self._note_touched(target, os.path.lexists(target) and not self.files.own(name))
             self._note_created(target)
@@ -594,6 +627,8 @@ class WriteWatcher:
         if name and record and self._has_room(name):
             moved = new_record(name, record.state, record.stamp, record.target)
             moved = replace(moved, written_ns=self._now_ns(), origin=record.origin, pid=record.pid)
+            moved = replace(moved, is_native=record.is_native, is_state=record.is_state)
+            moved = replace(moved, is_renamed=bool(record.origin))
             earlier = self.files.own(name)
             overwritten = earlier.overwritten if earlier else stamp_of(target)
             self._put(replace(moved, replaced=stamp_of(target), overwritten=overwritten))
@@ -693,11 +728,23 @@ class WriteWatcher:
             with suppress(RuntimeError, KeyError):  # Another thread has changed the dict.
                 del self._created[next(iter(self._created))]
 
+    def _as_result(self, name: str, stamp: str = "") -> str:
+        """Return the name if training has written a file with this stamp, or writes it now."""
+        changed_ns = int(stamp.split()[1]) if stamp else timestamp_ns()
+        is_trained = self._first_step_ns is not None and changed_ns >= self._first_step_ns
+        return name if is_trained or (self._is_main() and self.files.is_result(name)) else ""
+
     def _withhold(
-        self, name: str, reason: str, stamp: str = "", may_be_foreign: bool = False
+        self,
+        name: str,
+        reason: str,
+        stamp: str = "",
+        may_be_foreign: bool = False,
+        result: str = "",
     ) -> None:
         if (record := self.files.records.get(name)) is None or record.state != "withheld":
-            self._put(Record(name, "withheld", stamp, reason=reason, may_be_foreign=may_be_foreign))
+            record = Record(name, "withheld", stamp, reason=reason, target=result)
+            self._put(replace(record, may_be_foreign=may_be_foreign))
 
     def _has_room(self, name: str) -> bool:
         """Return whether a file fits within `MAX_FILES`. A full folder does not block others."""
@@ -711,7 +758,8 @@ class WriteWatcher:
             large = [each for each in parents if self._counts[each] > MAX_FILES / 2]
             self._crowded.add(folder := (large + full)[0])
             self._counts.subtract(dict.fromkeys(folder.parents, self._counts[folder]))
-            self._withhold(f"{folder.as_posix()}/", CROWDED)
+            crowded = f"{folder.as_posix()}/"
+            self._withhold(crowded, CROWDED, result=self._as_result(name) and crowded)
         return not full
 
 

@@ -16,6 +16,7 @@ from coterie.transport.control.rank_messages import (
     RankStatus,
     TrainedSoFar,
 )
+from tests.support.refusals import refusal
 
 GB = 10**9
 HOME = "agent-0"
@@ -433,3 +434,9 @@ def test_progress_says_whether_the_ranks_can_resume(obstacle):
     cluster.train(5, why_not_restorable=obstacle)
     [progress] = [fields for kind, fields in cluster.run.outbox.events if kind == "progress"]
     assert progress["can_resume"] == (not obstacle)
+
+
+def test_no_backup_gets_the_variables_of_ranks_that_may_not_share_data():
+    cluster = Cluster(share_data=False, backup_on="pc")
+    assert refusal("real-ranks/backup_on") in cluster.run.failure
+    assert not cluster.run.num_attempts

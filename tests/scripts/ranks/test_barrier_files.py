@@ -126,7 +126,7 @@ class Interleaving:
     def barrier(self):
         self.run.barrier()
         if self.has_barriers and self.kill != "ranks":
-            assert contents(self.run.desk) == contents(self.run.laptop) == contents(self.common)
+            assert contents(self.run.desk) == self.run.seen_on("laptop") == contents(self.common)
 
     def work_in_background(self):
         run = self.run
@@ -183,6 +183,7 @@ def test_a_barrier_without_new_files_is_one_reduction_and_no_request(run):
             write(f"out/{name}")
     run.barrier()
     assert run.group.num_reductions == 3
+    run.seen_on("laptop")
     before = run.link.num_requests, run.link.num_bytes
     for _ in range(10):
         for name in NAMES:
@@ -196,19 +197,19 @@ def test_a_barrier_without_new_files_is_one_reduction_and_no_request(run):
 
 
 def test_the_barriers_of_pytorch_add_four_bytes_and_send_new_files(run, monkeypatch):
-    reduced_bytes, warnings = [], []
+    reduced_bytes = []
     monkeypatch.setattr(dist, "all_reduce", lambda own, *_, **__: reduced_bytes.append(own.nbytes))
     monkeypatch.setattr(dist, "get_world_size", lambda group=None: 2)
     dist.init_process_group("gloo", rank=0, world_size=1, store=dist.HashStore())
     try:
-        with wait_for_files(run.barriers["laptop"], warnings.append):
+        with wait_for_files(run.barriers["laptop"]):
             dist.barrier()
             dist.broadcast_object_list([0])
             assert reduced_bytes == [4, 4]
             with run.rank("laptop"):
                 write("shard")
             dist.barrier(async_op=True).wait()
-            assert (contents(run.desk), len(warnings)) == ({}, 1)
+            assert contents(run.desk) == {}
             dist.barrier(group=dist.group.WORLD)
             assert contents(run.desk) == {"shard": "x"}
             for method, arguments in (("barrier", ()), ("monitored_barrier", (timedelta(1),))):
@@ -235,13 +236,14 @@ def test_a_renamed_shard_does_not_cross_the_network_again(run, first):
         with run.rank(name):
             write(f"tmp/{name}", name * 300_000)
     run.barrier()
+    run.seen_on("laptop")
     before_bytes = run.link.num_bytes
     with run.rank(first):
         os.rename("tmp", "final")
     run.barrier()
     assert run.link.num_bytes - before_bytes < 10_000
     for folder in (run.desk, run.laptop):
-        assert contents(folder) == {f"final/{name}": name * 300_000 for name in NAMES}
+        assert run.seen_on(folder.name) == {f"final/{name}": name * 300_000 for name in NAMES}
         assert not (folder / "tmp").exists()
 
 
@@ -269,7 +271,7 @@ def test_a_folder_that_a_rank_creates_again_after_a_rename_stays(run, first, oth
         os.makedirs("tmp/a", exist_ok=True)
     run.barrier()
     for folder in (run.desk, run.laptop):
-        assert contents(folder) == {"final/a/shard": "x"}
+        assert run.seen_on(folder.name) == {"final/a/shard": "x"}
         assert (folder / "tmp/a").is_dir()
 
 
@@ -281,7 +283,7 @@ def test_what_a_rank_has_flushed_to_an_open_file_arrives(run, writer, other):
         for text in ("1", "12"):
             print(text[-1], end="", file=file, flush=True)
             run.barrier(here=writer)
-            assert contents(run.top / other) == {"part.txt": text}
+            assert run.seen_on(other) == {"part.txt": text}
     assert not run.finish()
 
 
@@ -292,7 +294,7 @@ def test_a_conflict_keeps_both_versions_but_not_a_copy_for_each_barrier(run):
                 write("last.pt", name + number)
                 log.write(name + number)
         run.barrier()
-        assert contents(run.desk)["last.pt"] == contents(run.laptop)["last.pt"]
+        assert contents(run.desk)["last.pt"] == run.seen_on("laptop")["last.pt"]
     notes = run.finish()
     kept = [each.read_text() for each in run.desk.rglob("*") if each.stem in ("log", "last")]
     logs = [f"{name}1{name}2{name}3" for name in NAMES]
@@ -309,7 +311,7 @@ def test_a_second_run_replaces_the_files_of_the_first_but_no_others(tmp_path):
             with run.rank(name):
                 write(name, text)
         run.barrier()
-        assert contents(run.desk) == contents(run.laptop) == dict.fromkeys(NAMES, text)
+        assert contents(run.desk) == run.seen_on("laptop") == dict.fromkeys(NAMES, text)
         assert not run.finish()
     shutil.rmtree(run.desk)
     run = TwoFolders(tmp_path)
@@ -318,7 +320,7 @@ def test_a_second_run_replaces_the_files_of_the_first_but_no_others(tmp_path):
         write("notes")
         write("desk", "3")
     run.barrier()
-    assert contents(run.laptop) == {"notes": "mine", "desk": "3", "laptop": "2"}
+    assert run.seen_on("laptop") == {"notes": "mine", "desk": "3", "laptop": "2"}
     assert "The version of desk from an earlier run is set aside" in run.finish()
 
 
@@ -418,7 +420,7 @@ def test_the_changes_of_a_program_that_the_script_waits_for_arrive(run, writer, 
     with run.rank(writer):
         run_program("open('top', 'w').close(); os.rename('tmp', 'new'); shutil.rmtree('old')")
     run.barrier()
-    assert contents(run.top / other) == {"top": "", "new/shard": "x"}
+    assert run.seen_on(other) == {"top": "", "new/shard": "x"}
     assert not (run.top / other / "old").exists()
     assert not run.finish()
 
@@ -433,7 +435,7 @@ def test_the_users_files_stay_and_a_possible_result_on_a_joined_machine_is_named
     (run.desk / "out/plot.py").write_text("private")
     (run.laptop / "result.h5").write_text("native")
     run.barrier()
-    assert contents(run.laptop).keys() == {"out/shard", "result.h5"}
+    assert run.seen_on("laptop").keys() == {"out/shard", "result.h5"}
     (note,) = run.finish().splitlines()
     assert note.startswith(f"Other machines do not get result.h5 in {run.laptop}")
 
@@ -455,7 +457,7 @@ def test_the_agent_serves_only_its_ranks_and_passes_on_a_failure():
         if fetches:
             raise CoterieError("The disk is full.")
 
-    with closing(FileRequestServer(exchange)) as server:
+    with closing(FileRequestServer(exchange, print)) as server:
         assert FileRequest(server.address, fetches=False).wait(60)
         with pytest.raises(ConnectionError, match="The disk is full"):
             FileRequest(server.address, fetches=True).wait(60)
@@ -472,7 +474,7 @@ def test_a_scan_names_secrets_and_does_not_send_them(run, writer, other):
         for name in (*secrets, "out/tokenizer.json"):
             write(name, manner="child")
     run.barrier()
-    assert contents(run.top / other).keys() == {"out/shard", "out/tokenizer.json"}
+    assert run.seen_on(other).keys() == {"out/shard", "out/tokenizer.json"}
     assert ", ".join(sorted(secrets)) in run.finish()
     with run.rank(writer):
         write("out/late.key", manner="child")
@@ -493,7 +495,7 @@ def test_changes_of_others_in_a_common_output_folder_are_named_but_stay(tmp_path
     for name in foreign:
         write(tmp_path / writer / name, "private")
     run.barrier()
-    assert contents(run.top / other) == {
+    assert run.seen_on(other) == {
         "out/notes": "copy",
         "out/shard": "x",
         "out/new/native": "x",
@@ -510,7 +512,7 @@ def test_the_files_of_another_run_stay_even_in_a_new_folder(run):
     with chdir(run.desk), other.install():
         write("out/other.pt")
     run.barrier()
-    assert (contents(run.laptop), run.finish()) == ({"out/shard": "x"}, "")
+    assert (run.seen_on("laptop"), run.finish()) == ({"out/shard": "x"}, "")
 
 
 def test_a_native_writer_replaces_its_result_of_an_earlier_run(tmp_path):
@@ -551,6 +553,7 @@ def test_a_stale_file_that_a_rank_opens_by_name_is_named(run, writer, reader, na
     with run.rank(writer):
         write(name, "old")
     run.barrier()
+    run.seen_on("laptop")
     for action in order.split():
         if action in ("step", "barrier"):
             getattr(run, action)()
@@ -651,7 +654,16 @@ def test_a_lost_machine_that_has_sent_a_newer_version_than_it_reported_lacks_not
 
 @pytest.mark.parametrize(("writer", "reader"), [NAMES, NAMES[::-1]])
 @pytest.mark.parametrize("check", [lambda: os.path.exists("out/a"), lambda: Path("out").is_dir()])
-@pytest.mark.parametrize("order", ["write step check", "check step write", "write barrier check"])
+@pytest.mark.parametrize(
+    "order",
+    [
+        "write step check",
+        "check write check",
+        "check step write",
+        "check write",
+        "write barrier check",
+    ],
+)
 def test_a_file_that_a_rank_checks_too_early_is_named(run, writer, reader, check, order):
     for action in order.split():
         if action in ("step", "barrier"):
@@ -659,7 +671,9 @@ def test_a_file_that_a_rank_checks_too_early_is_named(run, writer, reader, check
         else:
             with run.rank(writer if action == "write" else reader):
                 write("out/a") if action == "write" else check()
-    expected = "A rank may have missed out/a" if order == "write step check" else ""
+    expected = (
+        "A rank may have missed out/a" if order in ("write step check", "check write check") else ""
+    )
     assert run.finish().partition(" or read")[0] == expected
 
 
@@ -721,6 +735,7 @@ def test_a_deleted_file_that_a_rank_still_finds_is_named(run, writer, reader, or
     with run.rank(writer):
         write("out/lock")
     run.barrier()
+    run.seen_on("laptop")
     actions = {
         "delete": (writer, os.remove),
         "rename": (writer, lambda _: os.rename("out", "old")),

@@ -49,8 +49,11 @@ def has_missed(reading: TimedUse, written: Record) -> bool:
     """Return whether a machine has opened or listed too early to get another one's file."""
     use = reading.use
     is_due = written.interval == use.interval and written.step <= use.step
-    if not is_due or written.origin == reading.machine or written.state != "finished":
+    writer = HUB if written.is_renamed else written.origin
+    if not is_due or writer == reading.machine or written.state != "finished":
         return False
+    if use.action == "missed" and use.time_ns < written.written_ns:
+        return False  # In a common folder, the file would have been missing too.
     if use.action == "listed":
         return written.name.partition("/")[0] not in use.targets
     return written.version not in use.targets and written.stamp not in use.targets

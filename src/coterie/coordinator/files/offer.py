@@ -29,7 +29,7 @@ class RunOffer:
     samples_on_disk: str = ""  # for how long they may stay on another machine's disk, in words
     backup_on: str | None = None
     backup_data: Mapping[str, list[str]] = field(default_factory=dict)  # by job key
-    shares_written_files: bool = False
+    written_files: str = ""  # which of a script's files they may read, in words
     workspace: str = ""  # a script's code, inputs and variables, in words
 
     @classmethod
@@ -38,6 +38,7 @@ class RunOffer:
         if job.federation is not None:
             return cls("the terms, and the weights that the guests train")
         settings = "the script's arguments" if job.script else "the job's settings"
+        written = "checkpoints" if job.share_data is False else "files"
         return cls(
             state=f"{settings}, the weights and the training state",
             code=read_sources(job),
@@ -47,7 +48,7 @@ class RunOffer:
             samples_on_disk=KEPT_SAMPLES if job.keep_samples else TEMPORARY_SAMPLES,
             backup_on=job.backup_on,
             backup_data=data_paths(job) if job.backup_on and job.share_data else {},
-            shares_written_files=job.script is not None,
+            written_files=written if job.script else "",
         )
 
     @classmethod
@@ -88,8 +89,8 @@ class RunOffer:
             yield f"any {'other ' * bool(models)}pretrained model that the code names"
         if self.shares_samples:
             yield f"the samples of the data{self.samples_on_disk}"
-        if self.shares_written_files:
-            yield "the files that the script writes below the project folder"
+        if self.written_files:
+            yield f"the {self.written_files} that the script writes below the project folder"
         if self.backup_on is not None:
             names = dict.fromkeys(name for names in self.backup_data.values() for name in names)
             data = f", and the whole of {_listed(names)}" if names else ""

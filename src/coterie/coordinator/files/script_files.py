@@ -14,7 +14,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from coterie.coordinator.files import doubts
 from coterie.coordinator.files.folder_order import FolderOrderCheck
+from coterie.coordinator.files.listing import HOME, Listing
 from coterie.errors import CoterieError
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.planner.listing import format_names
@@ -46,7 +48,6 @@ NOTICE_AFTER_S = 5.0
 IDLE_TIMEOUT_S = 30.0  # at the end, for agents that neither send a file nor leave
 POLL_S = 0.05
 UNREPORTED_S = 60.0  # by which the ranks of two machines may save one checkpoint apart
-HOME = "the run's machine"
 INCOMPLETE_NOTE = (
     "{} may be incomplete, because a rank has renamed, copied, read or deleted a folder before "
     "another machine's files had arrived in it. Those files keep their original names. Call "
@@ -56,6 +57,7 @@ MISSED_NOTE = (
     "A rank may have missed {} or read an earlier version, because no barrier lies between another "
     "machine's change and that read. Call `torch.distributed.barrier()` between them."
 )
+STALE_LOG_END = shared.STALE_LOG_PROBLEM.partition("{}")[2]
 
 
 @dataclass
@@ -69,6 +71,7 @@ class _Peer:
     complete_ns: int = 0  # the last time at which the run had all of its files
     undeleted: set[str] = field(default_factory=set)  # by it, but not yet on this machine
     is_loss_named: bool = False
+    stranded: set[str] = field(default_factory=set)  # its results that cannot be sent
 
 
 class FolderHub:
@@ -94,12 +97,15 @@ class FolderHub:
         self._lock = threading.Lock()
         self._new_notes = deque[str]()
         self.notes: list[str] = []  # for the summary
+        self.failure = ""  # after `finish`: why the script's files or results cannot be trusted
+        self._doubts = doubts.FileDoubts(self.files)
         self._run_id = self._order = ""
         self._attempt = -1
         self._opened_ns = timestamp_ns() - FILE_TIME_ERROR_NS
         self._began_s = 0.0
         self._has_notified = False
         self.last_sending_s = -math.inf
+        self.shares_data = True  # whether other machines may read files that could hold data
 
     def serve(self, broker: FetchBroker) -> None:
         """Start responding to agents."""
@@ -115,6 +121,7 @@ class FolderHub:
             if not self._is_present(peer):
                 self._report_interrupted(name, peer)
                 self._report_loss(name, peer)
+        self._doubts.update()
         while self._new_notes:
             if (text := printable(self._new_notes.popleft())) not in self.notes:
                 self.notes.append(text)
@@ -165,10 +172,11 @@ class FolderHub:
             time.sleep(POLL_S)
         for name, peer in [*self._peers.items()]:
             self._report_loss(name, peer)
+            self._doubt_stranded(name, peer)
         self._report_incomplete()
         self._report_unfinished()
         self.tick()
-        self._summarize_incomplete()
+        self._conclude()
         shutil.rmtree(self._folder.incoming, ignore_errors=True)
 
     def _peer(self, name: str) -> _Peer:
@@ -213,27 +221,32 @@ class FolderHub:
     def _report_unfinished(self) -> None:
         with self._lock, suppress(OSError):
             self.files.close_abandoned(is_idle=False)
-        names = [
-            name
-            for name, record in self.files.records.all().items()
-            if record.state == "unfinished" and not record.is_appended
-            if record.written_ns > self._opened_ns and not shared.is_hidden(name)
-            if self.files.own(name)
-        ]
-        if names:
+        if names := doubts.unfinished_files(self.files, self._opened_ns):
             self._new_notes.append(
-                f"The script was interrupted while it wrote {shared.name_files(names)}. Check that "
-                "such a file is complete before you use it."
+                f"The script was interrupted while it wrote {shared.name_files(names)}."
             )
+        if self._peers:
+            broken = (name for name in names if not doubts.is_log(self.files.project / name))
+            self._doubts.add(broken, doubts.HALF_WRITTEN)
 
-    def _summarize_incomplete(self) -> None:
-        """Name all incomplete folders in the last notes, because the summary omits early notes."""
+    def _doubt_stranded(self, name: str, peer: _Peer) -> None:
+        """Doubt a machine's results that cannot be sent, unless this one has written them too."""
+        for each in peer.stranded:
+            stamp = stamp_of(self.files.project / each)
+            if each.endswith("/") or not stamp or int(stamp.split()[1]) < self._opened_ns:
+                self._doubts.add([each], doubts.STRANDED, name)
+
+    def _conclude(self) -> None:
+        """Set `failure`, and remove the notes that it repeats or that no longer apply."""
         endings = INCOMPLETE_NOTE.format(""), MISSED_NOTE.partition("{}")[2]
-        self.notes = [text for text in self.notes if not text.endswith(endings)]
+        stale_logs = [text for text in self.notes if text.endswith(STALE_LOG_END)]
+        self.notes = [text for text in self.notes if not text.endswith((*endings, STALE_LOG_END))]
+        problems = [*stale_logs[:1], *self._doubts.describe()]
         if names := self._order_check.missed:
-            self.notes.append(printable(MISSED_NOTE.format(shared.name_files(names))))
+            problems.append(MISSED_NOTE.format(shared.name_files(names)))
         if folders := [*filter(self._exists, self._order_check.incomplete)]:
-            self.notes.append(printable(INCOMPLETE_NOTE.format(_name_folders(folders))))
+            problems.append(INCOMPLETE_NOTE.format(_name_folders(folders)))
+        self.failure = printable(" ".join(problems))
 
     def _exists(self, name: str) -> bool:
         return os.path.lexists(self.files.project / name)
@@ -247,7 +260,9 @@ class FolderHub:
         window_s = UNREPORTED_S if peer.status.has_ranks else REPORT_S
         since_ns = max(peer.complete_ns, heard_ns - int(1e9 * window_s))
         names = set(peer.undeleted)
-        for record in self.files.records.all().values():
+        records = self.files.records.all()
+        newest = list[Record]()  # The machine may not have reported its parts of these.
+        for record in records.values():
             stamp = stamp_of(self.files.project / record.name)
             if (
                 record.state not in ("open", "finished", "unfinished")
@@ -260,6 +275,10 @@ class FolderHub:
             is_recent = changed_ns + FILE_TIME_ERROR_NS > since_ns
             if is_recent and (peer.status.has_ranks or record.origin == name):
                 names.add(record.name)
+                if record.origin != name and changed_ns > heard_ns - 1e9 * REPORT_S:
+                    newest.append(record)
+        parts = [each for each in records.values() if each.origin == name and each.stamp]
+        self._doubts.add(doubts.lacking_parts(newest, parts), doubts.UNREPORTED, name)
         sent = [each for each in peer.received if not each.endswith("/")]
         if sent and not names:
             self._new_notes.append(
@@ -288,6 +307,10 @@ class FolderHub:
         versions = peer.status.unsent.items()
         if unsent := {n for n, each in versions if peer.received.get(n) != each} - peer.reported:
             peer.reported |= unsent
+            # The steps in which a file was still open are repeated, and a log only lacks its end.
+            logs = {each.name for each in map(self.files.own, unsent) if each and each.is_appended}
+            closed = (each for each in unsent - logs if peer.status.unsent[each])
+            self._doubts.add(closed, doubts.UNSENT, name, peer.status.folder)
             for record in filter(None, map(self.files.own, unsent)):
                 if record.origin == name:
                     with suppress(OSError):
@@ -309,10 +332,12 @@ class FolderHub:
             self._order_check.add(agent, use, now_ns)
         peer.status, peer.heard_s = status, time.monotonic()
         peer.is_loss_named = False
+        peer.stranded.update(status.stranded)
         if status.is_sending:
             self.last_sending_s = peer.heard_s
         if gone := peer.reported.difference(status.unsent):
             peer.reported -= gone
+            self._doubts.withdraw(gone)
             records = filter(None, map(self.files.own, gone))
             if names := shared.name_files(each.name for each in records if each.origin == agent):
                 self._new_notes.append(f"{agent} has now sent {names}.")
@@ -401,50 +426,22 @@ class FolderHub:
 
     def _on_listing(self, agent: str, body: bytes) -> bytes:
         request = shared.KnownVersions.decode(body)
-        known = request.versions
-        entries = list[Entry]()
         peer = self._peer(agent)
-        peer.blocks = BlockServer()
+        listing = Listing(self._folder, agent, self.shares_data)
+        peer.blocks = listing.blocks
         if request.is_at_barrier:  # All machines have sent their files.
             peer.complete_ns = timestamp_ns()
             self._report_incomplete()
-        elif not self._order:
+        elif not (self._order or request.wanted):
             self._await_earlier_writers(agent)
         with self._lock:
-            self.files.close_abandoned(is_idle=bool(self._order))
-            records = self.files.records.all()
-            for record in records.values():
-                if record.state != "moved":
-                    with suppress(OSError):  # The script has just deleted it.
-                        entries += self._list(record, known, peer.blocks)
-            gone = (self.files.exchanged.all().keys() - records.keys()) & known.keys()
-            gone = {name for name in gone if not os.path.lexists(self.files.project / name)}
-            entries += [Entry(name=name, state="deleted") for name in gone]
-            folders = {f"{each.as_posix()}/" for name in gone for each in Path(name).parents}
-            for name in (folders | known.keys()) & records.keys():
-                if records[name].state == "moved":
-                    entries += self._list_folder(records[name])
+            if request.wanted:
+                entries = listing.contents(request.wanted)
+            else:
+                self.files.close_abandoned(is_idle=bool(self._order))
+                entries = listing.changes(request.versions)
             self._new_notes.extend(self._folder.take_notes())
         return Entries(entries=entries).encode()
-
-    def _list_folder(self, record: Record) -> list[Entry]:
-        entry = self._folder.describe(record)
-        return [entry.model_copy(update={"origin": entry.origin or HOME})] if entry else []
-
-    def _list(self, record: Record, known: dict[str, str], blocks: BlockServer) -> list[Entry]:
-        name = record.name
-        path = self.files.project / record.name
-        if record.state == "folder":
-            return [] if known.get(name) == record.version else self._list_folder(record)
-        if not os.path.lexists(path):
-            return [Entry(name=name, state="missing")] if name in known else []
-        is_known = known.get(name) == record.version and self.files.own(name)
-        if is_known or not (entry := self._folder.describe(record)):
-            return []
-        if entry.state != "link":
-            blocks.add_described(path, entry.info)
-        self.files.exchanged.put(record)
-        return [entry.model_copy(update={"origin": entry.origin or HOME})]
 
 
 def _name_folders(folders: Iterable[str]) -> str:

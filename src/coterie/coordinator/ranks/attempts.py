@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from itertools import count
 from statistics import fmean
 
+from coterie.config.support import unsupported
 from coterie.coordinator.ranks.run_state import Attempt, RanksRun
 from coterie.machine.network.addresses import host_of
 from coterie.planner.listing import format_names
@@ -60,6 +61,20 @@ def start_attempt(run: RanksRun, cause: str) -> None:
     for file, data in run.snapshot.files.items() if run.snapshot else ():
         for chunk in split_file(run.num_attempts, file, data):
             run.outbox.send(run.home, chunk)
+
+
+def sample_leak(run: RanksRun) -> str:
+    """Say how a checkpoint would take rank 0's samples to another machine, or return ""."""
+    if run.job.share_data is not False:
+        return ""
+    if run.job.backup_on is not None:
+        return unsupported("real-ranks/backup_on")
+    if run.snapshot and run.own_agents and run.is_remote(name := rank_hosts(run)[0].name):
+        return (
+            f"Rank 0 cannot move to {name}, because its checkpoint may hold samples and "
+            "`share_data` is off. Resume the run."
+        )
+    return ""
 
 
 def rank_hosts(run: RanksRun) -> list[RankHost]:

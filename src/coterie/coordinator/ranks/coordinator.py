@@ -11,7 +11,12 @@ from typing import Any
 
 from coterie.config.job import Job
 from coterie.coordinator.failed_joins import stop_awaiting_failed
-from coterie.coordinator.ranks.attempts import check_memory, settle_files, start_attempt
+from coterie.coordinator.ranks.attempts import (
+    check_memory,
+    sample_leak,
+    settle_files,
+    start_attempt,
+)
 from coterie.coordinator.ranks.connections import record_dials, settle_connections
 from coterie.coordinator.ranks.failures import find_failure
 from coterie.coordinator.ranks.run_state import Attempt, Dials, RanksRun
@@ -275,7 +280,9 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         ):  # This machine may be the one that is offline.
             timeout_s = max(timeout_s, ABSENCE_LIMIT_S)
         if is_ready and states == {Liveness.ALIVE}:
-            if settle_connections(run) and settle_files(run):
+            if problem := sample_leak(run):
+                run.fail(problem)
+            elif settle_connections(run) and settle_files(run):
                 start_attempt(run, self._cause)
                 self._await_ranks()
                 self._stalled = StalledRanks(run)

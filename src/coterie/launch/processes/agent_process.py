@@ -166,7 +166,8 @@ class _Joined:
         """The shared folder of the job's script."""
         forwarder = self.transports.forwarder_endpoint
         connect = partial(FetchClient, forwarder, self.key, self.hello.name) if forwarder else None
-        return AgentFolder(self.transports.file_sender.staging_folder, connect)
+        withholds_data = self.welcome.job.get("share_data") is False
+        return AgentFolder(self.transports.file_sender.staging_folder, connect, withholds_data)
 
 
 def join_run(

@@ -146,6 +146,7 @@ class CoordinatorProcess:
             Path.cwd(), run_folder, self._recorder.log, lambda: self.coordinator.run.is_folder_idle
         )
         self._hub.files.is_replaceable = self.job.engine.kind == "ray" or self.job.sends_workspace
+        self._hub.shares_data = self.job.share_data is not False
         self._set_coordinator(after_model_loss, self._past_events)
         if self.job.script is not None:
             log = StoredEvents(run_folder / EVENTS_FILE, UNREPLAYED_KINDS)
@@ -271,14 +272,14 @@ class CoordinatorProcess:
         run = self.coordinator.run
         main = "" if run.failure else run.main_agent
         # Agents that were dismissed after SIGTERM send their last files before they exit.
-        if self._offer.shares_written_files and (run.is_parked or not run.is_model_lost):
+        if self._offer.written_files and (run.is_parked or not run.is_model_lost):
             is_final = run.has_script_finished
             self._hub.finish(lambda: "" if self._recorder.is_interrupted and not is_final else main)
 
     def _offer_files(self) -> None:
         if self._project:
             self._project.serve(self._broker)
-        if self._offer.shares_written_files:
+        if self._offer.written_files:
             self._hub.serve(self._broker)
         if self._offer.shares_samples:
             self._data_source.offer(self.job, self._broker)
@@ -531,6 +532,11 @@ class CoordinatorProcess:
         if results and self._hub.notes:
             notes = () if results.notes is events.OPTIONAL else results.notes
             results.notes = [*notes, *self._hub.notes[-MAX_FILE_NOTES:]]
+        if self._hub.failure and (run.failure or run.stop_reason == INTERRUPTED):
+            recorder.warn(self._hub.failure)
+        elif self._hub.failure:
+            recorder.log(events.Error(text=self._hub.failure))
+            run.failure = self._hub.failure
         end = recorder.finish(run.stop_reason or run.reached_limit(), results, run.failure)
         if end.exit_code == EXIT_FAILED:
             print(printable(end.summary["error"]), file=sys.stderr)

@@ -29,6 +29,7 @@ from coterie.machine.files.atomic_file import replace_file
 from coterie.machine.files.own_status import own_lstat
 from coterie.migrations.folders import FORMER_RECORD_FOLDERS
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, OWN_FILES
+from coterie.runs.folder.offered_files import Offered, OfferedFiles
 
 RECORDS_FOLDER = "script-files"  # in the run folder
 FIRST_STATE_FILE = "first-state.json"  # in it, for a restart without a checkpoint
@@ -74,7 +75,7 @@ class Record:
     version: str = ""  # is the same on all machines
     written_ns: int = 0  # by this machine's clock; 0 if another agent was the main process
     origin: str = ""  # the agent that has sent the file, or "" if it was written here
-    target: str = ""  # of a link or a renamed folder
+    target: str = ""  # of a link or a renamed folder; if withheld, a result at or in that path
     reason: str = ""  # why it is withheld, or how a folder was used
     pid: int = 0  # of the process that has it open
     was_finished: bool = False  # before it was opened
@@ -84,10 +85,13 @@ class Record:
     overwritten: str = ""  # the stamp of a file from before the run, which this one has replaced
     is_appended: bool = False
     may_be_foreign: bool = False  # It is withheld, because someone else may have written it.
+    is_native: bool = False  # Only a scan has found it, so its readers may be invisible too.
+    is_state: bool = False  # It holds weights or the state of training, and no data.
     # Only ranks that exchange files at barriers set the remaining fields.
     interval: str = ""  # names the time between two barriers, and is the same on all machines
     step: int = 0  # the number of optimizer steps in that interval
     is_continued: bool = False  # whether it was appended to a version from an earlier interval
+    is_renamed: bool = False  # whether this machine has given another one's file its name
     is_flushed: bool = False  # It is open, and `stamp` and `version` describe it at a barrier.
 
 
@@ -119,6 +123,7 @@ def next_version(record: Record, state: State, stamp: str) -> Record:
         step=record.step,
         is_appended=record.is_appended,
         is_continued=record.is_continued,
+        is_state=record.is_state,
     )
 
 
@@ -249,6 +254,10 @@ class WrittenFiles:
         self.taken = RecordStore(self.folder / "taken")
         # Training has created these files and folders. A name outside the project is absolute.
         self.results = RecordStore(self.folder / "results")
+        self.offered = OfferedFiles(self.folder)
+        # These are the processes that have started a program, and the endings of the files that
+        # native code reads. See `scripts/folder_fetch.py`.
+        self.readers = RecordStore(self.folder / "readers")
         self._remembered: list[Record] = []
 
     def mark_as_writer(self) -> None:
@@ -288,6 +297,21 @@ class WrittenFiles:
             is_same = os.path.realpath(path) == os.path.realpath(self.project / record.target)
             return record if os.path.islink(path) and is_same else None
         return record if record.state == "open" or record.stamp == stamp_of(path) else None
+
+    def due_offer(self, name: str) -> Offered | None:
+        """Return the offer of a file if another machine has a newer version than this one."""
+        offer = self.offered.all().get(name)
+        is_due = (
+            offer and not offer.is_needless and offer.own_stamp == stamp_of(self.project / name)
+        )
+        return offer if is_due else None
+
+    def offered_times_s(self) -> dict[str, float]:
+        """Return the Unix times of the files that wait on the run's machine, by absolute path."""
+        offers = self.offered.all().items()
+        return {
+            str(self.project / name): each.mtime_s for name, each in offers if not each.own_stamp
+        }
 
     def is_result(self, name: str) -> bool:
         """Return whether training has created a file, or a folder above it."""
@@ -361,7 +385,8 @@ class WrittenFiles:
                 self.project / record.name
             )
             if is_back and record.stamp and self.own(record.name) is None:
-                self.records.put(new_record(record.name, record.state, record.stamp))
+                again = new_record(record.name, record.state, record.stamp)
+                self.records.put(replace(again, is_state=record.is_state))
 
     def paths(self) -> tuple[str, ...]:
         """Return the absolute paths of the existing files that the run has changed."""

@@ -43,20 +43,23 @@ from coterie.scripts.ranks.backend.install import install_backend
 from coterie.scripts.ranks.contract import RankSetup, RunAccess
 from coterie.scripts.ranks.files.barriers import FileBarrier, wait_for_files
 from coterie.scripts.ranks.files.folder_uses import FolderUses
-from coterie.scripts.ranks.files.requests import FileRequest
+from coterie.scripts.ranks.files.requests import FileRequest, fetch_files
 from coterie.scripts.ranks.guards import RankGuards
 from coterie.scripts.ranks.link import AgentLink
 from coterie.scripts.ranks.restore.catch_up import SkippingFailed
 from coterie.scripts.ranks.restore.follow import following_training
 from coterie.scripts.ranks.restore.origin import OwnCheckpointFailed
+from coterie.scripts.read_on_demand import ReadOnDemand, explains
+from coterie.scripts.saved_state import mark_saved_state
 from coterie.scripts.suspension import prepare_suspension
 from coterie.scripts.user_loop.main_module import become_script, run_main
 from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
-from coterie.scripts.write_watcher import WriteWatcher, unwatched
+from coterie.scripts.write_watcher import WriteWatcher, current_watcher, unwatched
 from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.rank_messages import Fault
+from coterie.transport.fetch.endpoint import ProviderUnavailable
 
 MEMORY_INTERVAL_S = 1.0
 MAX_ERROR_CHARS = 2000
@@ -83,7 +86,10 @@ def main() -> None:
             link.report("error", error=f"the script ended with {end.code!r:.200}", fault="script")
         raise
     except Exception as error:
-        link.report("error", error=_with_remedy(error), fault=fault_of(error))
+        # The next attempt gets a file in advance if native code has not found it.
+        is_passing = (watcher := current_watcher()) and explains(watcher.files, error)
+        fault = "machine" if is_passing else fault_of(error)
+        link.report("error", error=_with_remedy(error), fault=fault)
         if isinstance(error, ImportError | FileNotFoundError):
             link.report("lacks_file")
         cause = (error.__cause__ or error) if isinstance(error, OwnCheckpointFailed) else error
@@ -115,6 +121,8 @@ def fault_of(error: Exception) -> Fault:
         fault = fault_of(error.__cause__) if isinstance(error.__cause__, Exception) else "script"
         own: Fault = "skipping" if isinstance(error, SkippingFailed) else "checkpoint"
         return own if fault == "script" else fault
+    if isinstance(error, ProviderUnavailable):
+        return "machine"
     if isinstance(error, dist.DistError) or any(word in str(error) for word in NETWORK_WORDS):
         return "network"
     return "memory" if is_out_of_memory(error) else ("script", "machine")[is_machine_error(error)]
@@ -136,7 +144,7 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
     reuse_freed_memory()
     inherit_backup_models()
     if setup.records_folder is not None:
-        _watch_writes(WrittenFiles(Path.cwd(), setup.records_folder), setup, link)
+        _watch_writes(WrittenFiles(Path.cwd(), setup.records_folder), setup)
     install_backend(setup.network)
     RankGuards(job, link).install()
     threading.Thread(target=_report_memory, args=(link, setup.device), daemon=True).start()
@@ -157,9 +165,11 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
         yield
 
 
-def _watch_writes(files: WrittenFiles, setup: RankSetup, link: AgentLink) -> None:
+def _watch_writes(files: WrittenFiles, setup: RankSetup) -> None:
     if not (setup.exchanges_files or files.is_joined):
-        WriteWatcher(files).install()
+        (watcher := WriteWatcher(files)).install()
+        if setup.job.get("share_data") is False:  # The ranks may move to other machines later.
+            _lasting.enter_context(mark_saved_state(watcher))
         return
     uses = FolderUses(files, key_of(f"{setup.network.store_endpoint} {setup.network.attempt}"))
     with unwatched():
@@ -167,10 +177,14 @@ def _watch_writes(files: WrittenFiles, setup: RankSetup, link: AgentLink) -> Non
     watcher = WriteWatcher(files, uses=uses if setup.exchanges_files else None, scan=scan)
     watcher.install()
     watcher.start_scanning()
+    if setup.job.get("share_data") is False:
+        _lasting.enter_context(mark_saved_state(watcher))
+    if files.is_joined:
+        ReadOnDemand(files, partial(fetch_files, setup.file_requests)).install()
     if setup.exchanges_files:
         request = partial(FileRequest, setup.file_requests) if files.is_joined else None
-        _lasting.enter_context(wait_for_files(FileBarrier(watcher, request), link.warn))
-        register_optimizer_step_post_hook(never_compiled(lambda *_: uses.note_step()))
+        _lasting.enter_context(wait_for_files(FileBarrier(watcher, request)))
+    register_optimizer_step_post_hook(never_compiled(lambda *_: watcher.note_step()))
 
 
 @contextmanager

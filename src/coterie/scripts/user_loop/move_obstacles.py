@@ -50,11 +50,15 @@ def hand_over(watcher: WriteWatcher, order: PrepareMove, status: LoopStatus) -> 
     if stale := name_files(name for name, _ in sent.state_digests.items() - own.items()):
         return MovePrepared(obstacle=f"the other agent has another value of {stale}")
     lacking = name_files(
-        name
-        for name, digest in sent.digests.items()
-        if not files.own(name) or _digest(files.project / name) != digest
+        name for name, digest in sent.digests.items() if not _can_read(files, name, digest)
     )
     return MovePrepared(obstacle=lacking and f"the other machine has not stored {lacking}")
+
+
+def _can_read(files: WrittenFiles, name: str, digest: str) -> bool:
+    if offer := files.due_offer(name):
+        return not offer.problem
+    return files.own(name) is not None and _digest(files.project / name) == digest
 
 
 def _file_obstacles(watcher: WriteWatcher, goes_home: bool, status: LoopStatus) -> Iterator[str]:

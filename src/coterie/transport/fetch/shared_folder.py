@@ -66,6 +66,9 @@ class Entry(Message, frozen=True):
     inode: int = 0  # shows that both machines use one network folder
     is_private: bool = False  # whether only its owner may read it
     info: FileInfo = FileInfo()
+    has_content: bool = True  # or else it only names a file, whose size is `num_bytes`
+    num_bytes: int = 0
+    is_withheld: bool = False  # The receiver may not get its content.
     target: str = ""
     is_result: bool = False  # whether the training of a script with shared batches has created it
     # See `Record`.
@@ -74,6 +77,8 @@ class Entry(Message, frozen=True):
     step: int = 0
     is_appended: bool = False
     is_continued: bool = False
+    is_native: bool = False
+    is_state: bool = False
 
 
 class Entries(Message, frozen=True):
@@ -92,9 +97,13 @@ class Verdicts(Message, frozen=True):
 
 
 class KnownVersions(Message, frozen=True):
-    """Asks for the files that differ from these."""
+    """Asks for the names of the files that differ from these, or else for the `wanted` files.
+
+    A wanted file may come with the content of a copy that the agent has.
+    """
 
     versions: dict[str, str]
+    wanted: dict[str, FileInfo | None] = Field(default_factory=dict)
     is_at_barrier: bool = False
 
 
@@ -125,6 +134,7 @@ class FolderUse(Message, frozen=True):
     version: str  # of its record, which agents in one folder share
     interval: str
     step: int
+    time_ns: Time = 0  # by the run's clock
     targets: list[str] = Field(default_factory=list)  # where its files have gone
     is_sent: bool = False  # whether the run has all files with which it was filled
 
@@ -138,6 +148,7 @@ class FolderUse(Message, frozen=True):
                 "version": record.version,
                 "interval": record.interval,
                 "step": record.step,
+                "time_ns": record.written_ns,
                 "targets": [*map(as_unicode, record.earlier_targets)],
                 "is_sent": is_sent,
             }
@@ -151,6 +162,7 @@ class FolderStatus(Message, frozen=True):
     folder: str = ""
     unsent: dict[str, str] = Field(default_factory=dict)  # versions by name; "" for an open file
     notes: list[str] = Field(default_factory=list)
+    stranded: list[str] = Field(default_factory=list)  # results that cannot be sent
     uses: list[FolderUse] = Field(default_factory=list)  # that are new since the last status
     done_order: str = ""
     may_write: bool = False
@@ -209,6 +221,7 @@ class SharedFolder:
         self._machine = machine
         self._is_hub = is_hub
         self.incoming = files.folder / "incoming"
+        self.stranded: set[str] = set()  # the results that stay on this machine
         self._problems = defaultdict[str, set[str]](set)
         self._reported = set[tuple[str, str]]()
         self._names_by_stamp: dict[str, str] | None = None
@@ -226,18 +239,21 @@ class SharedFolder:
 
     # -- sending ----------------------------------------------------------------------------------
 
-    def describe(self, record: Record, clock_offset_ns: int = 0) -> Entry | None:
+    def describe(
+        self, record: Record, clock_offset_ns: int = 0, has_content: bool = True
+    ) -> Entry | None:
         """Return the entry of a record, or None if the file may not be offered."""
         name = record.name
         path = self.files.project / record.name
         is_flushed = record.is_flushed and stamp_of(path) == record.stamp
-        if (record.state == "open" and not is_flushed) or is_hidden(name):
+        has_version = is_flushed or (record.was_finished and not has_content)
+        if (record.state == "open" and not has_version) or is_hidden(name):
             return None
         if record.state == "folder" and not path.is_dir():
             return None
         if record.state == "withheld":
             if stamp_of(path) not in ("", record.stamp):
-                self.keep(name, record.reason)
+                self.keep(name, record.reason, result=record.target)
             return None
         entry = Entry(
             name="",
@@ -250,6 +266,9 @@ class SharedFolder:
             is_appended=record.is_appended,
             is_continued=record.is_continued,
             is_result=self.files.is_result(name),
+            is_native=record.is_native,
+            is_state=record.is_state,
+            has_content=has_content,
         )
         written_ns = max(1, record.written_ns + clock_offset_ns)
         fields: dict[str, object] = {"name": name, "written_ns": written_ns}
@@ -264,18 +283,22 @@ class SharedFolder:
         if record.state in ("link", "moved", "folder"):
             return entry.model_copy(update=fields | {"target": record.target})
         if (status := path.stat()).st_size > MAX_FILE_BYTES:
-            self.keep(name, f"a shared file may have {format_size(MAX_FILE_BYTES, 'GB')} at most")
+            limit = format_size(MAX_FILE_BYTES, "GB")
+            self.keep(name, f"a shared file may have {limit} at most", result=name)
             return None
         fields |= {"mtime_ns": max(0, status.st_mtime_ns), "inode": status.st_ino}
         fields["is_private"] = not status.st_mode & 0o077
+        if not has_content:
+            return entry.model_copy(update=fields | {"num_bytes": status.st_size})
         entry = entry.model_copy(update=fields | {"info": describe(path)})
         return entry if stamp_of(path) == record.stamp and path.resolve() == path else None
 
-    def keep(self, name: str, reason: str) -> None:
-        """Note that a file is not sent."""
+    def keep(self, name: str, reason: str, result: str = "") -> None:
+        """Note that a path is not sent. `result` is a file at or in it that training has saved."""
         place = f"in {self.files.project} on {self._machine}"
         if not self.files.is_workspace:  # A workspace sends such files itself.
             self.report(name, f"Other machines do not get {{}} {place}, because {reason}.")
+            self.stranded = self.stranded | ({as_unicode(result)} - {""})
 
     # -- receiving --------------------------------------------------------------------------------
 
@@ -293,7 +316,7 @@ class SharedFolder:
             must_end: Whether to set a file aside rather than wait until that is so.
         """
         try:
-            if not all(map(self._is_valid, (entry.name.removesuffix("/"), entry.target or "x"))):
+            if not all(map(self.is_valid, (entry.name.removesuffix("/"), entry.target or "x"))):
                 raise OSError(0, "the run may not write to that path")
             if entry.state == "folder":
                 return self._make_folder(entry, is_idle)
@@ -311,7 +334,8 @@ class SharedFolder:
         text = f"{{}} from {entry.origin} cannot be stored in {self.files.project} on "
         self.report(entry.name, f"{text}{self._machine}: {reason.rstrip('.')}.")
 
-    def _is_valid(self, name: str) -> bool:
+    def is_valid(self, name: str) -> bool:
+        """Return whether another machine may write to a path."""
         if not stays_in_folder(name) or "\\" in name or is_hidden(name):
             return False
         if os.name == "nt" and re.search(r"~\d", name):  # It may be another file's short name.
@@ -324,7 +348,7 @@ class SharedFolder:
         is_busy = own is not None and own.state == "open"
         if own and own.version == entry.version:
             return "done"
-        if not is_busy and self._has_same_content(entry, path):
+        if not is_busy and self.has_same_content(entry):
             status = path.lstat()
             is_same_file = (status.st_ino, status.st_mtime_ns) == (entry.inode, entry.mtime_ns)
             is_successor = own and (not self._is_hub or own.origin == entry.origin)
@@ -396,7 +420,9 @@ class SharedFolder:
         exchanged = self.files.exchanged.get(entry.name)
         return exchanged is not None and exchanged.version == own.version
 
-    def _has_same_content(self, entry: Entry, path: Path) -> bool:
+    def has_same_content(self, entry: Entry) -> bool:
+        """Return whether this machine's file equals the entry's."""
+        path = self.files.project / entry.name
         if entry.state == "link":
             return path.is_symlink() and path.resolve() == self.files.project / entry.target
         is_alike = path.is_file() and path.stat().st_size == entry.info.num_bytes
@@ -526,6 +552,8 @@ def _record_of(entry: Entry, stamp: str) -> Record:
         interval=entry.interval,
         step=entry.step,
         is_appended=entry.is_appended,
+        is_native=entry.is_native,
+        is_state=entry.is_state,
     )
 
 

@@ -30,10 +30,6 @@ OBJECT_COLLECTIVES = (
 )
 UNCHANGED, CHANGED, ASYNCHRONOUS = 0, 1, 2
 WAIT_S = 1.0  # between two reductions, so that a long transfer exceeds no time-out of the group
-ASYNCHRONOUS_WARNING = (
-    "A barrier with `async_op=True` does not wait for the files of other machines. Call "
-    "`torch.distributed.barrier()` without it before a rank uses them."
-)
 
 transferring = threading.Event()  # is set while this rank waits for files
 
@@ -99,26 +95,24 @@ class FileBarrier:
             transferring.clear()
 
 
-def wait_for_files(barrier: FileBarrier, warn: Callable[[str], None]) -> ExitStack:
+def wait_for_files(barrier: FileBarrier) -> ExitStack:
     """Replace the barriers of `torch.distributed`, until the result is closed."""
     stack = ExitStack()
     for name in (*BARRIERS, *OBJECT_COLLECTIVES):
-        call = _Call(barrier, warn, name)
+        call = _Call(barrier, name)
         stack.enter_context(patched(distributed_c10d, name, call, dist))
     for owner, name in product((dist.ProcessGroup, CoterieGroup), BARRIERS):
-        stack.enter_context(patched(owner, name, _Call(barrier, warn, name).call_method))
+        stack.enter_context(patched(owner, name, _Call(barrier, name).call_method))
     return stack
 
 
 class _Call:
     """Stands in for one function of `torch.distributed`, or for the method of that name."""
 
-    def __init__(self, barrier: FileBarrier, warn: Callable[[str], None], name: str) -> None:
+    def __init__(self, barrier: FileBarrier, name: str) -> None:
         self._barrier = barrier
-        self._warn = warn
         self._name = name
         self._signature = inspect.signature(getattr(distributed_c10d, name))
-        self._has_warned = False
         self._pending: object = None  # the reduction of an asynchronous barrier
 
     def __call__(self, original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
@@ -146,9 +140,6 @@ class _Call:
         if is_async:  # The other ranks may have called it without that argument.
             state = _number(ASYNCHRONOUS, group)
             self._pending = dist.all_reduce(state, dist.ReduceOp.MAX, group, async_op=True)
-            if self._barrier.has_changes(group) and not self._has_warned:
-                self._has_warned = True
-                self._warn(ASYNCHRONOUS_WARNING)
             return
         # Barriers in another thread, as of an asynchronous save, do not order the script's steps.
         is_script = threading.current_thread() is threading.main_thread()

@@ -129,7 +129,7 @@ class FolderUses:
             self._files.taken.put(self._record(f"{name}//seen", "found", self._step))
         if not has_room:
             self._note_unfollowed(name)
-        elif name not in self._missed and self._files.is_watched(name):
+        elif self._files.is_watched(name):  # The time of the last check decides.
             self._missed.add(name)
             self._ever_missed.add(name)
             # The slash keeps this record from replacing that of a renamed folder.

@@ -5,12 +5,13 @@ The agent polls a rank's other reports, which would add a fraction of a second t
 
 from __future__ import annotations
 
+import json
 import secrets
 import socket
 import socketserver
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from coterie.errors import CoterieError, quoted
@@ -26,14 +27,15 @@ MAX_LINE_BYTES = 4096
 
 
 class FileRequestServer(socketserver.ThreadingTCPServer):
-    """Calls `exchange(fetches)` for the ranks that know `address`."""
+    """Calls `exchange(fetches)` or `read(names)` for the processes that know `address`."""
 
     daemon_threads = True
     request_queue_size = 128
 
-    def __init__(self, exchange: Callable[[bool], None]) -> None:
+    def __init__(self, exchange: Callable[[bool], None], read: Callable[[list[str]], None]) -> None:
         super().__init__((LOOPBACK, 0), _Handler)
         self.exchange = exchange
+        self.read = read
         self.token = secrets.token_hex(16)
         self.address = f"{self.server_address[1]} {self.token}"
         threading.Thread(target=self.serve_forever, name="rank files", daemon=True).start()
@@ -52,13 +54,17 @@ class _Handler(socketserver.StreamRequestHandler):
         with suppress(OSError), unwatched():
             token, _, action = self.rfile.readline(MAX_LINE_BYTES).strip().partition(b" ")
             if secrets.compare_digest(token, self.server.token.encode()):
-                self.wfile.write(self._exchange(action == b"fetch").encode(errors="replace"))
+                names = json.loads(self.rfile.readline())
+                self.wfile.write(self._exchange(action == b"fetch", names).encode(errors="replace"))
 
-    def _exchange(self, fetches: bool) -> str:
+    def _exchange(self, fetches: bool, names: list[str]) -> str:
         failed_s = None
         while True:
             try:
-                self.server.exchange(fetches)
+                if names:
+                    self.server.read(names)
+                else:
+                    self.server.exchange(fetches)
                 return DONE
             except (CoterieError, OSError) as error:
                 failed_s = failed_s or time.monotonic()
@@ -71,10 +77,11 @@ class _Handler(socketserver.StreamRequestHandler):
 class FileRequest:
     """A request that a rank has sent to the server at an address."""
 
-    def __init__(self, address: str, fetches: bool) -> None:
+    def __init__(self, address: str, fetches: bool, names: Sequence[str] = ()) -> None:
         port, token = address.split()
         self._socket = socket.create_connection((LOOPBACK, int(port)), REQUEST_TIMEOUT_S)
-        self._socket.sendall(f"{token} {'fetch' if fetches else 'send'}\n".encode())
+        action = "fetch" if fetches else "send"
+        self._socket.sendall(f"{token} {action}\n{json.dumps(names)}\n".encode())
         self._is_done = False
 
     def wait(self, timeout_s: float) -> bool:
@@ -90,3 +97,13 @@ class FileRequest:
                 raise ConnectionError(response or "the agent has not responded")
             self._is_done = True
         return True
+
+
+def fetch_files(address: str, names: Sequence[str]) -> None:
+    """Wait until the agent at an address has fetched some files."""
+    try:
+        request = FileRequest(address, fetches=True, names=names)
+        while not request.wait(REQUEST_TIMEOUT_S):
+            pass
+    except OSError as error:  # Scripts take an OSError to mean that a file does not exist.
+        raise ProviderUnavailable(f"Cannot fetch {names[0]} from the run: {error}") from None

@@ -51,13 +51,17 @@ class EarlierFiles:
             with suppress(OSError):
                 self._known[path] = os.path.getmtime(path)
                 self.kept.keep(Path(path), may_copy=False)
+        self._offered: dict[str, float] = {}  # the known files that have not arrived yet
         if watcher := current_watcher():
             watcher.files.remember()
+            self._offered = watcher.files.offered_times_s()
+            self._known |= self._offered
         self._keeping = intercept(
             Policy.KEEP,
             {
                 Calls.NATIVE_WRITE: self._save,
                 Calls.NATIVE_READ: self._load,
+                Calls.RUN_PROGRAM: self._run_program,
                 "open": self._on_open,
                 "os.truncate": lambda file, _: self._keep(file, will_change=True),
                 "os.rename": self._on_rename,
@@ -166,10 +170,18 @@ class EarlierFiles:
             self._on_read(file)
         return load(file)
 
+    def _run_program(self, run: Any, /, *args: Any, **options: Any) -> Any:
+        """Keep the files that have just been fetched for a program, which could delete them."""
+        offered, self._offered = self._offered, {}
+        for path in offered:
+            with suppress(OSError), unwatched():
+                self.kept.keep(Path(path), may_copy=False)
+        return run(*args, **options)
+
     def _keep(self, file: Any, will_change: bool = False) -> None:
         if not (top := self._path(file)):
             return
-        with self._unwatched():
+        with unwatched():  # These accesses must not count as the script's reads.
             inner = (os.path.join(at, name) for at, _, names in os.walk(top) for name in names)
             for path in (top, *inner):
                 is_wanted = self._keeps_all or path not in self._reads
