@@ -75,6 +75,31 @@ def test_folders_of_images_get_the_federations_class_numbers(tmp_path):
         load(owners, tmp_path)
 
 
+def test_a_guest_keeps_the_frames_of_a_video_on_one_side(tmp_path):
+    from PIL import Image
+
+    for number in range(40):
+        (folder := tmp_path / "cat" / f"video_{number // 4}").mkdir(parents=True, exist_ok=True)
+        Image.new("L", (2, 1), number).save(folder / f"{number}.png")
+    owners = pictures(classes=["cat", "dog"])
+    task = Supervised("t", nn.Sequential(nn.Flatten(), nn.Linear(2, 2)), owners, owners)
+    owner = OwnerAgent(small_job({"guests": 1, "split": "content"}), task)
+    sides = OwnData(
+        GuestDataFile(train=str(tmp_path), holdout=0.2), owner.terms(), owner.job
+    ).load()
+    train, test = ({number // 4 for number in side.indices} for side in sides)
+    assert (len(train), len(test), train & test) == (8, 2, set())
+
+
+def test_a_guest_whose_images_would_lose_their_contrast_stops(tmp_path):
+    from PIL import Image
+
+    (tmp_path / "cat").mkdir()
+    Image.fromarray(torch.arange(64).view(8, 8).numpy().astype("u2")).save(tmp_path / "cat/a.png")
+    with pytest.raises(JobError, match="small range of their 16 bits"):
+        load(pictures(classes=["cat", "dog"]), tmp_path)
+
+
 def swapped():
     return pictures(classes=["dog", "cat"])
 

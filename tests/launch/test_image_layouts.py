@@ -94,6 +94,7 @@ def test_a_class_with_videos_may_be_called_train():
         ([(PETS, ["images", "masks"])], "task.layout=CLASS/images", 6),
         ([(["colour", "grey"], PETS)], "task.layout=colour/CLASS", 6),
         ([("cat", ["tabby", "persian"]), ("dog", ["pug", "husky"])], "task.group_by=none", 12),
+        ([("cat", [*"abcde"]), ("dog", [*"fghij"])], "task.group_by=none", 30),
         ([("cat", ["a", "b"]), ("dog", ["c", "d"])], "task.group_by=folders", 12),
         ([(["images", "masks"],)], "task.layout=CLASS", 6),
     ],
@@ -104,6 +105,15 @@ def test_an_unclear_folder_is_refused_with_the_option_that_decides_it(folders, o
     with pytest.raises(JobError, match=option):
         spec_of()
     assert sum(map(len, sides(spec_of(option)))) == num_images
+
+
+def test_file_names_give_the_classes_on_request():
+    write("train", names=[f"{name}.{n}" for name in PETS for n in range(5)])
+    write("test1")
+    with pytest.raises(JobError, match=r"task\.layout=NAME"):
+        spec_of()
+    spec = spec_of("task.layout=NAME")
+    assert (spec.classes, [*map(len, sides(spec))]) == ([*PETS], [8, 2])
 
 
 def test_several_datasets_are_not_taken_for_classes():

@@ -13,6 +13,7 @@ from coterie.errors import JobError
 
 MAX_SIDE_PIXELS = 4096
 CLASS, ANY = "CLASS", "ANY"  # the levels of a layout that are not the name of a folder
+NAME = "NAME"  # the layout of files that are called like their class, with a number
 
 Name = Annotated[str, Field(min_length=1)]
 Side = Annotated[int, Field(strict=True, ge=1, le=MAX_SIDE_PIXELS)]
@@ -20,8 +21,8 @@ Finite = Annotated[float, Field(strict=True, allow_inf_nan=False)]
 
 
 def check_layout(layout: str) -> None:
-    """Raise JobError unless a level of a layout names the classes."""
-    if CLASS not in layout.split("/"):
+    """Raise JobError unless a layout names the classes."""
+    if layout != NAME and CLASS not in layout.split("/"):
         raise JobError(f"The layout {layout} has no level {CLASS}. Write one such as ANY/CLASS.")
 
 
@@ -41,7 +42,8 @@ class ImagesSpec(PretrainedSpec):
     held out."""
     layout: Name | None = None
     """The levels of folders in `train`, such as `ANY/CLASS` or `CLASS/images`. `CLASS` names the
-    class, `ANY` is any folder, and another word selects that folder. The default is `CLASS`."""
+    class, `ANY` is any folder, and another word selects that folder. The default is `CLASS`.
+    `NAME` reads the class from file names such as `cat.12.jpg`."""
     test_layout: Name | None = None
     """The levels of folders in `test`, if they differ from `layout`."""
     label_column: Name | None = None

@@ -19,7 +19,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
 from coterie.data.samples.datasets import ImageFiles
 from coterie.data.samples.held_out import Samples, hash_all
-from coterie.data.samples.split import MIN_DISTINCT_ROWS, find_groups
+from coterie.data.samples.split import MIN_DISTINCT_ROWS, find_groups, join_groups
 from coterie.machine.dependencies.torch_modules import IGNORED
 from coterie.tasks.datasets.sample_keys import Key, group_duplicates, sample_keys
 from coterie.tasks.datasets.samples import MapStyle
@@ -48,7 +48,11 @@ class Identities:
             # With only a few prompts, each response is its own observation.
             if len({key.inputs for key in keys}) >= MIN_DISTINCT_ROWS:
                 first_S = find_groups(key.inputs for key in keys)
-        return cls(keys, first_S, _hashed(keys, first_S, party.encode()))
+        samples = _hashed(keys, first_S, party.encode())
+        if split == "content" and isinstance(dataset, ImageFiles) and dataset.groups:
+            first_S = join_groups(first_S, dataset.groups)
+            samples = samples.grouped(first_S)
+        return cls(keys, first_S, samples)
 
     def part(self, indices: Sequence[int]) -> Identities:
         """Return the identities of some of the samples."""

@@ -30,7 +30,10 @@ from coterie.data.samples.datasets import (
     pixels,
     read_adjusted_table,
 )
+from coterie.data.samples.image_folder import LabelledImage, image_name, sample_ranges
+from coterie.data.samples.image_groups import many_groups
 from coterie.data.samples.images import DEEP_MODES, ImageTransform
+from coterie.data.samples.pixel_range import require_full_range
 from coterie.data.samples.sample_files import warn
 from coterie.data.tables.csv_table import CsvTable
 from coterie.data.tables.records import read_records
@@ -258,7 +261,13 @@ class OwnData:
             use = getattr(self.job.task, "use", None)
             modes = (use.image_mode,) if use and use.image_mode else DEEP_MODES
             transform = ImageTransform(transform, modes, shape)
-        return ImageFiles(paths, targets, transform or functools.partial(pixels, shape=shape))
+        images = [_with_folders(path, folder) for path in paths]
+        if transform is None:
+            remedy = "Save them with 8 bits, or scale them in a `transform`."
+            require_full_range(sample_ranges(images), folder, remedy)
+        groups = many_groups(images) if targets is not None else None
+        transform = transform or functools.partial(pixels, shape=shape)
+        return ImageFiles(paths, targets, transform, groups.names if groups else ())
 
     def _named_transform(self) -> Transform | None:
         if self.file.transform is not None:
@@ -324,6 +333,12 @@ def _check_loss(task: NamedTask, model: nn.Module, indices: Sequence[int]) -> No
             f"Your samples do not fit the federation's model and loss: {found}. Check their "
             "shapes and labels, and look for missing values."
         )
+
+
+def _with_folders(path: Path, folder: Path) -> LabelledImage:
+    name = image_name(path, folder)
+    label, *others = name.split("/")
+    return LabelledImage(path, name, label, (*others[:-1],))
 
 
 def _needs_python(path: Path, expected: str) -> JobError:

@@ -40,8 +40,6 @@ from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.tabular import METRICS, class_metrics
 
-NUM_CHECKED_IMAGES = 8
-
 
 def prepare_image(image: Any, spec: ImagesSpec) -> Tensor:
     """Convert a PIL image to the model's input.
@@ -210,9 +208,7 @@ def _read_folders(spec: ImagesSpec, root: str) -> LoadedData:
         "labels": [labels, class_numbers(test, spec.classes, test_folder)],
         "digest": digest,
         "lines": lines,
-        "ranges": [[*each] for each in sample_ranges(train, NUM_CHECKED_IMAGES)]
-        if is_checked
-        else [],
+        "ranges": [[*each] for each in sample_ranges(train)] if is_checked else [],
         "sizes_digest": hashlib.sha256(sizes_bytes.data).hexdigest(),  # reveals replaced files
     }
     return LoadedData([ResizedImages(train, spec), ResizedImages(test, spec)], summary)

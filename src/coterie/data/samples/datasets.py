@@ -187,6 +187,7 @@ class ImageFiles:
     paths: Sequence[Path]
     targets: Tensor | None
     transform: Callable[[Any], Any]
+    groups: Sequence[str] = ()  # a name for each image, which related images share
 
     def __len__(self) -> int:
         return len(self.paths)

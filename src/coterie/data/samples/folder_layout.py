@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from coterie.config.images_spec import ANY, CLASS
+from coterie.config.images_spec import ANY, CLASS, NAME
 from coterie.errors import JobError
 from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.log.event_text import join_some
@@ -19,6 +19,9 @@ from coterie.runs.log.event_text import join_some
 Parts = tuple[str, ...]
 
 CLASS_FOLDERS = "Put the images of each class in a subfolder with the name of that class."
+NO_CLASSES = (
+    f"{CLASS_FOLDERS} If the files have names such as cat.12.jpg, pass --set task.layout={NAME}."
+)
 TRAIN = frozenset({"train", "training", "trainset", "trainval"})
 VALIDATION = frozenset({"val", "valid", "validation", "valset", "dev", "eval"})
 TEST = frozenset({"test", "testing", "testset"})
@@ -82,12 +85,18 @@ def has_word(name: str, words: Collection[str]) -> bool:
     return any(each.casefold() in words for each in re.findall("[A-Z]?[a-z]+|[A-Z]+", name))
 
 
-def read_path(folders: Parts, layout: str) -> tuple[str, Parts] | None:
+def read_path(path: str, layout: str) -> tuple[str, Parts] | None:
     """Return a sample's class and its other folders, or None if the layout leaves it out.
 
-    >>> read_path(("ann", "ill", "left"), "ANY/CLASS"), read_path(("ill", "masks"), "CLASS/images")
+    >>> read_path("ann/ill/left/1.png", "ANY/CLASS"), read_path("ill/masks/1.png", "CLASS/images")
     (('ill', ('ann', 'left')), None)
+    >>> read_path("great_dane_12.jpg", "NAME")
+    ('great_dane', ())
     """
+    *folders, file = path.split("/")
+    if layout == NAME:
+        label = re.sub(r"[\d\W_]+$", "", file.rpartition(".")[0])
+        return (label, (*folders,)) if label else None
     levels = layout.split("/")
     pairs = [*zip(levels, folders, strict=False)]
     if len(pairs) < len(levels) or any(level not in (CLASS, ANY, name) for level, name in pairs):
@@ -103,11 +112,10 @@ def find_splits(top: Folder, layout: str = "") -> Splits:
         JobError: If the folders can be read in several ways.
     """
     folder = top.unwrapped
-    if not folder.children:
+    if not folder.children and layout != NAME:
         if folder is not top:
-            name = folder.path.name
-            raise JobError(f"{top.path} has only one class, {name}. {CLASS_FOLDERS}")
-        raise JobError(f"The images in {top.path} have no classes. {CLASS_FOLDERS}")
+            raise JobError(f"{top.path} has only one class, {folder.path.name}. {NO_CLASSES}")
+        raise JobError(f"The images in {top.path} have no classes. {NO_CLASSES}")
     if any(has_word(level, TRAIN) for level in layout.split("/")):  # It selects the split itself.
         return Splits(folder.path, layout)
     if train := _training_split(folder):
@@ -148,8 +156,8 @@ def _only(found: Sequence[Folder], folder: Folder) -> Folder:
 
 
 def _with_validation(train: Folder, parent: Folder, layout: str) -> Splits:
-    if not train.names:
-        raise JobError(f"{train.path} has no subfolders for two or more classes. {CLASS_FOLDERS}")
+    if not train.names and layout != NAME:
+        raise JobError(f"{train.path} has no subfolders for two or more classes. {NO_CLASSES}")
     splits = find_splits(train, layout)
     for each in parent.named(VALIDATION):
         has_labels = each.names or each.children.keys() - {each.path.name, *CONTAINERS}

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -55,6 +55,12 @@ class Samples:
         """Identify samples by their inputs, so that only duplicates form groups."""
         keys_S = hash_all(contents)
         return cls(keys_S, keys_S, classes_S)
+
+    def grouped(self, first_S: NDArray[Any]) -> Samples:
+        """Form larger groups. Each is known by its content, so that it can be renamed."""
+        lowest_S = self.groups_S.copy()
+        np.minimum.at(lowest_S, first_S, self.groups_S)
+        return replace(self, groups_S=lowest_S[first_S])
 
     def are_in(self, sorted_hashes: Hashes) -> Mask:
         """Return whether each sample or its group has one of these hashes."""

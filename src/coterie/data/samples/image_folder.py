@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from coterie.config.images_spec import CLASS
+from coterie.config.images_spec import CLASS, NAME
 from coterie.config.installed import require_package
 from coterie.data.samples.datasets import class_number
 from coterie.data.samples.folder_layout import CLASS_FOLDERS, read_path
@@ -30,6 +30,7 @@ from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
 GREY_MODES = ("1", "L", "LA", *DEEP_MODES)
+NUM_SAMPLED_IMAGES = 8
 NUM_THREADS = 4  # Pillow decodes without holding the GIL.
 
 
@@ -81,15 +82,16 @@ def label_by_folders(
     images = []
     loose = []
     for path in paths:
-        folders = tuple((name := image_name(path, folder)).split("/")[:-1])
-        if found := read_path(folders, layout):
+        name = image_name(path, folder)
+        if found := read_path(name, layout):
             images.append(LabelledImage(path, name, *found))
-        elif len(folders) <= layout.count("/"):
+        elif layout == NAME or name.count("/") <= layout.count("/"):
             loose.append(name)
     if not images:
         remedy = CLASS_FOLDERS if layout == CLASS else f"Correct the layout {layout}."
         raise JobError(f"The images in {folder} have no classes. {remedy}")
-    notes = [f"Skipped because they are in no subfolder: {join_some(loose, ', ')}."] * bool(loose)
+    reason = "their names have no class" if layout == NAME else "they are in no subfolder"
+    notes = [f"Skipped because {reason}: {join_some(loose, ', ')}."] if loose else []
     filled = {path.parts[len(folder.parts)] for path in paths}
     if empty := [each.name for each in list_subfolders(folder) if each.name not in filled]:
         notes.append(f"Skipped because they hold no images: {join_some(empty, ', ')}.")
@@ -150,13 +152,13 @@ def _facts(content: bytes, image: Any) -> ImageFacts:
     )
 
 
-def sample_ranges(images: Sequence[LabelledImage], num: int) -> list[Range]:
+def sample_ranges(images: Sequence[LabelledImage]) -> list[Range]:
     """Return the values of the images with more than 8 bits among a few. Others are not decoded."""
     require_package("PIL", "a folder of images")
     from PIL import Image
 
     found = []
-    for image in images[:: -(-len(images) // num)]:
+    for image in images[:: -(-len(images) // NUM_SAMPLED_IMAGES)]:
         # Training reports a file that cannot be read.
         with (
             suppress(OSError, ValueError, Image.DecompressionBombError),

@@ -63,15 +63,26 @@ def find_image_groups(images: Sequence[LabelledImage], group_by: str | None) -> 
     if found:
         return min(found, key=lambda each: len(set(each.names)))
     if folders := _by_folders(images):
-        if _usual_count(images, folders) >= MIN_FOLDERS_PER_CLASS:
+        names = sorted({*filter(None, folders.names)})
+        # Folders without numbers may as well be kinds, such as breeds, which all need training.
+        are_numbered = 2 * sum(any(map(str.isdigit, name)) for name in names) > len(names)
+        if are_numbered and _usual_count(images, folders) >= MIN_FOLDERS_PER_CLASS:
             return folders
         if images[0].cells is None:  # Beside a table, a few folders only divide a large download.
             raise JobError(
-                f"The classes have only a few subfolders, such as "
-                f"{join_some(sorted({*filter(None, folders.names)}), ', ')}. If each holds related "
-                "images, such as those of one video or patient, pass --set task.group_by=folders "
-                f"to hold out whole subfolders. Otherwise, pass {NO_GROUPS}."
+                f"The classes have subfolders, such as {join_some(names, ', ')}. If each holds "
+                "related images, such as those of one video or patient, pass --set "
+                "task.group_by=folders to hold out whole subfolders. If new images will be of the "
+                f"same kinds, pass {NO_GROUPS}."
             )
+    return _by_prefix(images)
+
+
+def many_groups(images: Sequence[LabelledImage]) -> Groups | None:
+    """Return the groups of subfolders or file names, if there are enough to hold some out."""
+    folders = _by_folders(images)
+    if folders and _usual_count(images, folders) >= MIN_FOLDERS_PER_CLASS:
+        return folders
     return _by_prefix(images)
 
 

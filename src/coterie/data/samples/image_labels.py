@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import unicodedata
 from collections import Counter
@@ -14,12 +15,13 @@ from coterie.data.features.column_cells import is_blank, lacks_label, spelling
 from coterie.data.files.sources import DataSource, choose_encoding, reading
 from coterie.data.samples.folder_layout import TRAIN, has_word, layout_option
 from coterie.data.samples.image_folder import LabelledImage, image_name
-from coterie.data.samples.images import IMAGES, LABEL_TABLES, list_images, list_subfolders
+from coterie.data.samples.images import IMAGES, LABEL_TABLES, list_images
 from coterie.data.tables.csv_table import CsvTable, find_columns, list_columns
 from coterie.data.tables.records import read_all_columns
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
+MAX_SEARCHED_FOLDERS = 8
 NUM_TRIED_ROWS = 200
 MIN_IMAGES_PER_CLASS = 2  # on average
 _SUFFIX = re.compile(f"({'|'.join(map(re.escape, IMAGES))})$", re.IGNORECASE)
@@ -27,9 +29,14 @@ Index = Mapping[str, Sequence[Path]]
 
 
 def label_tables(folder: Path) -> list[Path]:
-    """Return the tables in a folder and in its direct subfolders."""
-    found = (path for each in (folder, *list_subfolders(folder)) for path in each.glob("[!.]*"))
-    return sorted(path for path in found if path.suffix.lower() in LABEL_TABLES)
+    """Return the tables below a folder, apart from those among many folders of images."""
+    found = []
+    for parent, folders, files in os.walk(folder):
+        is_searched = len(folders) <= MAX_SEARCHED_FOLDERS
+        folders[:] = [name for name in folders if is_searched and not name.startswith(".")]
+        visible = (name for name in files if not name.startswith("."))
+        found += [Path(parent, name) for name in visible if name.lower().endswith(LABEL_TABLES)]
+    return sorted(found)
 
 
 def find_label_table(folder: Path, column: str) -> Path:
@@ -76,7 +83,8 @@ def list_from_table(folder: Path, file: Path, column: str) -> tuple[list[Labelle
                 continue
             own = first_spellings.setdefault(spelling(cell), cell.strip())
             cells = {n: each[row] for n, each in columns.items() if not is_blank(each[row])}
-            image = LabelledImage(path, image_name(path, folder), own, cells=cells)
+            place = image_name(path, folder)
+            image = LabelledImage(path, place, own, (*place.split("/")[:-1],), cells)
             if images.setdefault(path, image).label != own:
                 raise JobError(
                     f"{name} has several labels, but the model learns one class for each image. "

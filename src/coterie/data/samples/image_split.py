@@ -11,7 +11,6 @@ import os
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +18,7 @@ import numpy as np
 from coterie.data.samples.held_out import Mask, Samples, hold_out, remember, unseen
 from coterie.data.samples.image_folder import NUM_THREADS, LabelledImage
 from coterie.data.samples.image_groups import NO_GROUPS, Groups
-from coterie.data.samples.split import find_groups
+from coterie.data.samples.split import find_groups, join_groups
 from coterie.errors import JobError
 
 PIECE_BYTES = 16_384
@@ -43,7 +42,9 @@ def split_images(
     firsts = np.unique(samples.keys_S, return_index=True)[1]
     if len({images[first].label for first in firsts}) == len(firsts):
         raise JobError(TOO_FEW)
-    is_held_S = hold_out(_grouped(samples, groups) if groups else samples, fraction, 1)
+    if groups:
+        samples = samples.grouped(join_groups(find_groups(samples.keys_S.tolist()), groups.names))
+    is_held_S = hold_out(samples, fraction, min_per_class=1)
     train = [*itertools.compress(images, ~is_held_S)]
     is_complete = {each.label for each in train} == {each.label for each in images}
     if groups and not (is_complete and is_held_S.any()):
@@ -53,21 +54,6 @@ def split_images(
             f"{NO_GROUPS}."
         )
     return train, [*itertools.compress(images, is_held_S)]
-
-
-def _grouped(samples: Samples, groups: Groups) -> Samples:
-    """Join the groups that share a file. Each is known by its content, so it can be renamed."""
-    from scipy.sparse import coo_array
-    from scipy.sparse.csgraph import connected_components
-
-    num = len(groups.names)
-    same_group_S = find_groups(name or number for number, name in enumerate(groups.names))
-    same_file_S = find_groups(samples.keys_S.tolist())
-    ends = np.tile(np.arange(num), 2), np.concatenate([same_group_S, same_file_S])
-    _, part_S = connected_components(coo_array((np.ones(2 * num), ends), (num, num)), False)
-    lowest_S = np.full(num, np.iinfo(np.uint64).max, np.uint64)
-    np.minimum.at(lowest_S, part_S, samples.keys_S)
-    return replace(samples, groups_S=lowest_S[part_S])
 
 
 def split_by_names(images: Sequence[LabelledImage], fraction: float, is_distinct: bool) -> Sides:

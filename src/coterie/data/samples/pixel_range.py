@@ -43,7 +43,7 @@ def whole_range(ranges: Sequence[Range]) -> Range:
     return low, high if high > low else low + 1
 
 
-def lost_range(ranges: Sequence[Range], used: Range) -> Range | None:
+def _lost_range(ranges: Sequence[Range], used: Range) -> Range | None:
     """Return the range of most images, if `used` would leave them only a few grey levels."""
     lows, highs = zip(*ranges, strict=True)
     low = float(np.quantile(lows, 0.1, method="lower"))
@@ -53,7 +53,7 @@ def lost_range(ranges: Sequence[Range], used: Range) -> Range | None:
 
 def require_contrast(ranges: Sequence[Range], used: Range) -> None:
     """Raise JobError if most images would reach the model with only a few grey levels."""
-    if ranges and (usual := lost_range(ranges, used)):
+    if ranges and (usual := _lost_range(ranges, used)):
         low, high = (
             np.format_float_positional(each, 6, fractional=False, trim="-") for each in usual
         )
@@ -61,6 +61,15 @@ def require_contrast(ranges: Sequence[Range], used: Range) -> None:
             f"The pixels of most images range from {low} to {high}, so the range from {used[0]:g} "
             f"to {used[1]:g} would leave them almost no contrast. Choose the values of black and "
             f"white, as in --set 'task.pixel_range=[{low}, {high}]'."
+        )
+
+
+def require_full_range(ranges: Sequence[Range], place: object, remedy: str) -> None:
+    """Raise JobError if images would lose their contrast with a reader that has no range to set."""
+    if ranges and _lost_range(ranges, FULL_RANGE):
+        raise JobError(
+            f"The images of {place} use only a small range of their 16 bits, so the model would "
+            f"see almost no contrast. {remedy}"
         )
 
 

@@ -35,6 +35,22 @@ def find_groups(keys: Iterable[Hashable]) -> NDArray[np.int64]:
     return np.array([firsts.setdefault(key, n) for n, key in enumerate(keys)], np.int64)
 
 
+def join_groups(first_S: NDArray[Any], names: Sequence[str]) -> NDArray[np.int64]:
+    """Merge the groups whose samples share a name. An empty name joins nothing.
+
+    >>> join_groups(find_groups("aabcd"), ["", "x", "x", "", ""])
+    array([0, 0, 0, 3, 4])
+    """
+    from scipy.sparse import coo_array
+    from scipy.sparse.csgraph import connected_components
+
+    num = len(names)
+    named_S = find_groups(name or number for number, name in enumerate(names))
+    ends = np.tile(np.arange(num), 2), np.concatenate([first_S, named_S])
+    _, part_S = connected_components(coo_array((np.ones(2 * num), ends), (num, num)), False)
+    return find_groups(part_S.tolist())
+
+
 def are_observations(
     first_S: NDArray[Any], targets_S: NDArray[Any], count_chance_repeats: Callable[[], int]
 ) -> bool:

@@ -11,7 +11,7 @@ from typing import Any
 from coterie.data.files.sources import reading
 from coterie.data.samples.coco import Coco, annotation_files, read_coco
 from coterie.data.samples.image_folder import LabelledImage, check_images
-from coterie.data.samples.pixel_range import FULL_RANGE, lost_range
+from coterie.data.samples.pixel_range import require_full_range
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.launch.jobs.image_job import relative_path
@@ -72,13 +72,7 @@ def _choose_file(path: Path, words: str) -> Path:
 def _check(file: Path, coco: Coco) -> set[bytes]:
     """Compare the boxes with their images, and return the digests of the images."""
     facts = check_images([LabelledImage(p, p.name) for p in coco.paths])
-    if (ranges := [each.values for each in facts if each.values]) and lost_range(
-        ranges, FULL_RANGE
-    ):
-        raise JobError(
-            f"The images of {file} use only a small range of their values, so a detector would see "
-            "almost no contrast. Save them with 8 bits."
-        )
+    require_full_range([e.values for e in facts if e.values], file, "Save them with 8 bits.")
     doubtful, num_boxes = [], sum(map(len, coco.annotations))
     with reading(file):
         if all(max(box["bbox"]) <= 1 for boxes in coco.annotations for box in boxes):
