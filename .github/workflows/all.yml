@@ -39,7 +39,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - uses: ./.github/actions/prepare
-      - run: sudo apt-get update && sudo apt-get install -y iproute2 nftables openssh-server
+      - run: sudo apt-get update && sudo apt-get install -y iproute2 nftables openssh-server tcpdump
       - run: sudo --preserve-env env "PATH=$PATH" make setup
       - if: matrix.session == 'gpu'
         run: sudo --preserve-env env "PATH=$PATH" make small-model

@@ -103,7 +103,7 @@ def test_the_first_script_does_not_overwrite_the_results_of_one_that_could_not_r
     h.move_obstacles["check"] = "the script keeps log.txt open"
     assert finish(h) == "b"
     assert h.messages_of(messages.Stop, to="a")[-1].at_once
-    assert "ended on b" in summary_notes(h.run)[0]
+    assert not summary_notes(h.run)
 
 
 @pytest.mark.parametrize("num_orders", [1, 2, 3, 4])

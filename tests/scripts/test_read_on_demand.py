@@ -84,6 +84,7 @@ def test_a_link_brings_its_target(run):
     assert contents(run.laptop) == {}
     with run.rank("laptop"):
         assert Path("latest/model").read_text() == "weights"
+        shutil.copy2("latest", "best", follow_symlinks=False)
 
 
 def test_a_log_that_has_grown_since_the_barrier_can_be_read(run):

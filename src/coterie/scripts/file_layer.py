@@ -116,7 +116,13 @@ def _patch(name: str, stack: ExitStack, module: Any) -> None:
     if _patches.get(name) is stack and hasattr(owner, attribute):
         call = _call_with_file if name in _FILE_POSITIONS else _call
         others = [builtins] if name in Calls.OPEN.value else []
+        original = getattr(owner, attribute)
         stack.enter_context(patched(owner, attribute, partial(call, name), *others))
+        # `shutil` skips a function that these sets lack.
+        for known in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
+            if owner is os and original in known:
+                known.add(replacement := getattr(owner, attribute))
+                stack.callback(known.discard, replacement)
 
 
 def _call(name: str, function: Handler, /, *args: Any, **options: Any) -> Any:
