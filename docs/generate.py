@@ -291,8 +291,8 @@ VARIABLES = {
         "`~/.config/coterie/pool`.",
         "COTERIE_WORKSPACES": "Another place than `~/.config/coterie` for workspaces and their "
         "caches. Set it for `submit` and `join`.",
-        "COTERIE_MEASUREMENTS": "The folder in which measurements are kept for later runs, or "
-        "`off`. The default is `~/.cache/coterie/measurements`.",
+        "COTERIE_MEASUREMENTS": "The folder in which measurements and the digests of data files "
+        "are kept for later runs, or `off`. The default is `~/.cache/coterie/measurements`.",
         "COTERIE_OBSERVE_WRITES": "With `off`, a machine that has joined a pool runs its jobs "
         "without the [filter that observes their files](limits.md#differences-from-a-direct-run), "
         "so that they can use `sudo`.",

@@ -222,6 +222,9 @@ def test_only_timestamps_use_the_wall_clock(path: Path) -> None:
     # Restoring a rank compares it with the times of files.
     if where(path).startswith(("coterie/runs/", "coterie/scripts/ranks/restore/")):
         return
+    # It compares it with the times of files.
+    if where(path) == "coterie/machine/files/content_digests.py":
+        return
     # It recognises the timestamps in a job's files.
     if where(path) == "coterie/workspaces/stored_records.py":
         return

@@ -11,7 +11,6 @@ from coterie.coordinator.files.offer import RunOffer
 from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.planner.cost.goodput import fit_device
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
-from coterie.runs.signature import Signature
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised
@@ -35,18 +34,6 @@ def report(first, last, cohort, group_version=1, **fields):
         cohort=cohort,
         **{**known, **fields},
     )
-
-
-@pytest.mark.parametrize(("release", "is_told"), [("5.1.3", False), ("4.57.0", True)])
-def test_another_series_of_a_model_library_gives_a_warning(harness, release, is_told):
-    h = harness()
-    for name, version in (("a", "5.1.0"), ("b", release)):
-        h.send(name, h.hello(name))
-        h.send(name, h.task_ready().model_copy(update={"libraries": {"transformers": version}}))
-    remedies = [
-        "`pip install transformers==5.1.0` on b" in e["text"] for e in h.events_of("warning")
-    ]
-    assert remedies == [True] * is_told
 
 
 def test_a_second_agent_of_the_same_name_is_stopped(harness):
@@ -516,13 +503,3 @@ def test_exceptions_of_guests_cost_the_guests_only(harness):
         h.kill(guest)
     h.run_to_end()
     assert h.run.failure == ""
-
-
-@pytest.mark.parametrize(("projection", "num_warnings"), [(1.000001, 0), (2.0, 1)])
-def test_an_agent_with_other_base_weights_is_named(harness, projection, num_warnings):
-    h = harness(2)
-    for name, value in (("a", 1.0), ("b", projection)):
-        h.send_hello(name)
-        signature = Signature(unstored_weights={"base.weight": (value, 3.0, 0.0)})
-        h.send(name, h.task_ready().model_copy(update={"signature": signature}))
-    assert sum("base.weight on b" in e["text"] for e in h.events_of("warning")) == num_warnings

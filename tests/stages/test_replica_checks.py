@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from coterie.errors import CoterieError
 from coterie.stages.training import replicas, stage
 from coterie.stages.training.stage import TrainingStage
 from tests.stages.threads import use_threads
@@ -57,9 +58,9 @@ def test_drift_is_undone_once_it_is_large_enough(run):
 
 
 @pytest.mark.slow
-def test_a_stage_with_another_library_gives_a_warning(run, monkeypatch):
+def test_a_stage_with_another_library_does_not_train(run, monkeypatch):
     versions = iter(["0.18.0", "0.18.1", "0.18.0", "0.17.0"])
     monkeypatch.setattr(stage, "loaded_libraries", lambda: {"peft": next(versions)})
     monkeypatch.setattr("coterie.stages.training.placement.loaded_libraries", dict)
-    warnings = [each["text"] for each in events_of(run({}, are_unlike=False), "warning")]
-    assert any("peft 0.17.0" in each for each in warnings)
+    with pytest.raises(CoterieError, match=r"peft 0\.17\.0"):
+        run({}, are_unlike=False)

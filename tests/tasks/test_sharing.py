@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import random
 from collections import namedtuple
-from contextlib import closing
+from contextlib import closing, nullcontext
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -70,6 +71,32 @@ def test_a_local_copy_is_used_only_if_it_is_equal(tmp_path, kind):
     x[1, 0] += 1
     np.save(tmp_path / "pi/x.npy", x)
     assert "on pi differs" in assert_same_training(job, tmp_path / "pi")[0]
+
+
+class Files:
+    def __init__(self, folder, convert=str):
+        self.folder, self.convert = folder, convert
+
+    def __len__(self):
+        return 200
+
+    def __getitem__(self, index):
+        return self.convert((self.folder / f"{index}.txt").read_text())
+
+
+@pytest.mark.parametrize("label", ["cat", "dog"])
+def test_one_changed_file_makes_an_agent_receive_the_samples(tmp_path, label):
+    desk, pi = tmp_path / "desk", tmp_path / "pi"
+    for folder in (desk, pi):
+        folder.mkdir()
+        for index in range(200):
+            (folder / f"{index}.txt").write_text(label if (folder, index) == (pi, 103) else "cat")
+    with closing(Link()) as link:
+        link.receiver.warn = (warnings := []).append
+        assert link.share(Files(desk), lambda: Files(pi))[103] == "cat"
+    assert len(link.requests) == len(warnings) == (label == "dog")
+    with closing(Link()) as link, pytest.raises(JoinError) if warnings else nullcontext():
+        link.share(Files(desk, Path), lambda: Files(pi, Path))  # These samples cannot be sent.
 
 
 def test_values_keep_their_types():

@@ -10,7 +10,8 @@ from torch import nn
 
 import coterie
 from coterie.errors import CheckpointError, CoterieError
-from coterie.tasks.unstored_weights import check_unstored, pin_unstored
+from coterie.runs.contents import differing_parts
+from coterie.tasks.unstored_weights import check_unstored, pin_unstored, summarize_unstored
 
 BASE = None
 INPUTS = torch.eye(4)
@@ -108,6 +109,14 @@ def test_a_run_neither_opens_nor_resumes_with_another_base():
         train({"steps": 3}, resume=folder)
     with pytest.raises(CheckpointError, match=r"parts\.0\.base\.weight"):
         coterie.load(folder, model=InList)
+
+
+def test_machines_compare_every_value_of_a_base():
+    model = nn.Linear(1, 1)
+    model.hidden = [nn.Embedding(1000, 100)]
+    before = summarize_unstored(model)
+    model.hidden[0].weight.data[7, 1] += 0.1
+    assert differing_parts(before, summarize_unstored(model)) == ["its float32 weights (1)"]
 
 
 def test_a_federation_does_not_resume_with_another_base():

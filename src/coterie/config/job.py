@@ -453,6 +453,13 @@ class Job(JobSection):
         return self.script is not None and self.agents.in_pool
 
     @property
+    def may_span_machines(self) -> bool:
+        """Whether agents may run on other machines, whose copies of the data may differ."""
+        agents = self.agents
+        is_open = bool(agents.remote or agents.invited or agents.in_pool)
+        return is_open or self.engine.kind == "ray" or not self.listen.startswith("127.")
+
+    @property
     def sends_workspace(self) -> bool:
         """Whether the run itself sends its script's inputs and variables to machines that join."""
         is_open = self.agents.remote > 0 and not self.agents.in_pool

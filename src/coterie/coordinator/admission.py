@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from itertools import islice
 
+from coterie.coordinator.mismatches import find_difference, find_mismatch, note_reference
 from coterie.coordinator.owners import check_sources
 from coterie.coordinator.rounds.frozen_weights import files_for_welcome
 from coterie.coordinator.state.agents import AgentRecord, FailureDetector, device_of
-from coterie.coordinator.state.base_run import MAX_COMPARED_AGENTS
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.user_scripts import report_output
 from coterie.errors import JobError
 from coterie.leases import check_batch
-from coterie.machine.dependencies.libraries import library_warning
 from coterie.runs.checkpoints.checkpoint import changed_order_warning
 from coterie.runs.log import events
 from coterie.runs.log.event_text import join_some
@@ -34,28 +32,13 @@ GRADIENT_HOOK_ERROR = (
     "the run could not be exact. Move it into the optimizer's step, train on one agent, or remove "
     "`exact`."
 )
-TASK_MISMATCH = (
-    "The model or data on {name} differs from that of the other agents{differs}. Give each "
-    "machine the same code and dataset."
-)
-ORDER_MISMATCH = (
-    "{name} shuffles the samples in a different order from the other agents. Install the same "
-    "version of NumPy there, and make the dataset list its samples in the same order everywhere."
-)
-DATA_MISMATCH = (
-    "The training data on {{name}} differs from that of the other agents: {difference}. Agents "
-    "share samples by index, so they must build the same dataset. Give each random generator of "
-    "your own a fixed seed, sort file lists and sets, and copy the same files to every machine. If "
-    "the samples differ on purpose, pass check_data=False to me.prepare."
-)
 CHANGED_DATA_WARNING = (
     "The training data differs from that of the checkpoint: {difference}. If the script splits its "
     "data at random, samples that were held out may now be trained. Give that split a fixed seed."
 )
-OTHER_BASE_WARNING = (
-    "The values of {tensors} on {name} differ from those on {other}. Agents do not exchange them, "
-    "because they are not in the model's `state_dict`. If they belong to a frozen base model, copy "
-    "the same one to every machine and start a new run."
+OWN_TENSORS_WARNING = (
+    "The values of {tensors} differ between the agents of one machine. Agents do not exchange "
+    "them, because the model's `state_dict` lacks them. Register them as buffers, or seed them."
 )
 QUERY_INTERVAL_S = 1.0
 
@@ -112,12 +95,12 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
             f"The model's layout is invalid or too large: it has {len(ready.names)} parameter "
             f"names and the shapes {ready.shapes!r:.80}."
         )
-    mismatch = _find_mismatch(run, ready)
+    mismatch = find_mismatch(run, name, ready)
     if mismatch and not run.is_remote(name):
-        _dismiss_remote_agents(run, mismatch)
-        mismatch = _find_mismatch(run, ready)
+        _dismiss_remote_agents(run, name, ready)
+        mismatch = find_mismatch(run, name, ready)
     if mismatch:
-        _reject_mismatch(run, name, ready, mismatch)
+        _reject_mismatch(run, name, mismatch)
         return
     if run.layout is None:
         is_shared = run.num_agents > 1 or run.job.agents.remote
@@ -125,13 +108,11 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
             run.fail(GRADIENT_HOOK_ERROR)
             return
         _adopt_task(run, ready)
-    _compare_base_weights(run, name, ready)
+    _warn_about_own_tensors(run, name, ready)
+    note_reference(run, name, ready)
     member = membership.members[name]
     member.ready = ready
     membership.num_retries_left[name] = NUM_RETRIES
-    libraries = {other: each.libraries for other, each in _first_ready(run).items()}
-    if warning := library_warning(name, libraries | {name: ready.libraries}):
-        run.outbox.log(events.RunWarning(text=warning))
     run.outbox.log(events.Agent(member=name, state="ready", cores=member.hello.cores))
     run.announce_back_off(name)
     machine = (membership.machine_of(name), member.hello.cores)
@@ -142,17 +123,12 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
         member.granted_cores = membership.known_grants.get(name)
 
 
-def _compare_base_weights(run: Run, name: str, ready: messages.TaskReady) -> None:
-    own = ready.signature.unstored_weights
-    for other, first in islice(_first_ready(run).items(), 1):
-        if tensors := join_some(changed_tensors(first.signature.unstored_weights, own), ", "):
-            text = OTHER_BASE_WARNING.format(tensors=tensors, name=name, other=other)
-            run.outbox.log(events.RunWarning(text=text))
-
-
-def _first_ready(run: Run) -> dict[str, messages.TaskReady]:
-    ready = ((name, each.ready) for name, each in run.membership.members.items() if each.ready)
-    return dict(islice(ready, MAX_COMPARED_AGENTS))
+def _warn_about_own_tensors(run: Run, name: str, ready: messages.TaskReady) -> None:
+    first = run.first_ready[1] if run.first_ready else ready
+    if changed := changed_tensors(
+        first.signature.unstored_weights, ready.signature.unstored_weights
+    ):
+        run.outbox.warn_once(OWN_TENSORS_WARNING.format(tensors=join_some(changed, ", ")))
 
 
 def handle_refused(run: Run, name: str, message: messages.JobRefused) -> None:
@@ -218,55 +194,37 @@ def _has_shares(ready: messages.TaskReady) -> bool:
     return division is None or (division.cuts != "untested" and not division.divides_calls)
 
 
-def _find_mismatch(run: Run, ready: messages.TaskReady) -> str:
-    """Return an error template if an agent's task differs from the run's, and otherwise ""."""
-    if run.layout is not None and not _has_same_task(run, ready):
-        return TASK_MISMATCH
-    if difference := _data_difference(ready.data, run.data_fingerprint):
-        return DATA_MISMATCH.format(difference=difference.replace("{", "{{").replace("}", "}}"))
-    others = _first_ready(run).values()
-    is_same_order = all(other.order_digest == ready.order_digest for other in others)
-    return "" if is_same_order else ORDER_MISMATCH
-
-
-def _data_difference(one: DataFingerprint | None, other: DataFingerprint | None) -> str:
-    return one.difference(other) if one is not None and other is not None else ""
-
-
 def _adopt_data(run: Run, ready: messages.TaskReady) -> None:
-    """Record a script's data fingerprint, and warn if the checkpoint had other data."""
-    run.data_fingerprint = found = ready.data
+    """Warn if the checkpoint had other data."""
     stored = run.resume.meta.get("data") if run.resume else None
-    if stored and (difference := _data_difference(found, DataFingerprint.model_validate(stored))):
+    found = ready.data
+    if (
+        stored
+        and found
+        and (difference := found.difference(DataFingerprint.model_validate(stored)))
+    ):
         run.outbox.log(events.RunWarning(text=CHANGED_DATA_WARNING.format(difference=difference)))
     elif run.resume and (text := changed_order_warning(ready.order_digest, run.resume.meta)):
         run.outbox.log(events.RunWarning(text=text))
 
 
-def _dismiss_remote_agents(run: Run, mismatch: str) -> None:
+def _dismiss_remote_agents(run: Run, name: str, ready: messages.TaskReady) -> None:
     """Reject remote agents that defined the task before any of the run's own agents was ready."""
     members = run.membership.members
-    ready_names = [name for name, member in members.items() if member.ready]
-    if not run.membership.group.members and all(map(run.is_remote, ready_names)):
-        for name in ready_names:
-            run.reject_agent(name, mismatch.format(name=name, differs=""))
-        run.layout = run.data_fingerprint = None
+    earlier = {other: each.ready for other, each in members.items() if each.ready}
+    if not run.membership.group.members and all(map(run.is_remote, earlier)):
+        for other, theirs in earlier.items():
+            if reason := find_difference(run, other, theirs, name, ready):
+                run.reject_agent(other, reason, is_mismatch=True)
+        run.layout = run.first_ready = None
 
 
-def _has_same_task(run: Run, ready: messages.TaskReady) -> bool:
-    """Return whether an agent has built the same task as the first one."""
-    known = (run.layout, run.progress.ledger.num_train, run.task_sources, run.job.batch)
-    layout = Layout(ready.names, ready.shapes)
-    return known == (layout, ready.num_train, ready.sources, ready.batch or run.job.batch)
-
-
-def _reject_mismatch(run: Run, name: str, ready: messages.TaskReady, expected: str) -> None:
-    """Reject an agent with a different task. Before training has begun, end the run instead."""
-    differs = Layout(ready.names, ready.shapes).difference(run.layout) if run.layout else ""
-    reason = expected.format(name=name, differs=differs)
-    if not run.has_begun:
+def _reject_mismatch(run: Run, name: str, reason: str) -> None:
+    """Leave out an agent that differs, or end a run that cannot begin without it."""
+    is_optional = run.job.agents.invited and run.own_agents and run.is_remote(name)
+    if not (run.has_begun or is_optional):
         raise JobError(reason)
-    run.reject_agent(name, reason)
+    run.reject_agent(name, reason, is_mismatch=run.is_remote(name))
 
 
 def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> None:
@@ -287,15 +245,15 @@ def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> No
     membership.members[name] = member
     membership.device_users[device_of(message.hello)].add(name)
     membership.absent.discard(name)
-    if not _has_same_task(run, message.ready):
-        _reject_mismatch(run, name, message.ready, TASK_MISMATCH)
+    if mismatch := find_mismatch(run, name, message.ready):
+        _reject_mismatch(run, name, mismatch)
         return
     member.ready, member.device = message.ready, membership.known_devices.get(name)
     member.last_round = message.round
     if kept := run.progress.ledger.kept_chunks.get(name):  # Its next messages will correct this.
         member.keeps_samples = True
         member.arrival.held = frozenset(kept)
-    run.data_fingerprint = run.data_fingerprint or message.ready.data
+    note_reference(run, name, message.ready)
     # An agent that was restarted, and has joined no group since, holds no parameters.
     has_group = name in membership.group.members and message.group_version > 0
     member.has_state = membership.is_reconnecting and has_group

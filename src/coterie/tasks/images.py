@@ -201,7 +201,6 @@ def _read_folders(spec: ImagesSpec, root: str) -> LoadedData:
         )
     names = "\n".join(image.identity for image in train)
     digest = hashlib.sha256(names.encode(errors="replace")).hexdigest()
-    sizes_bytes = np.array([image.path.stat().st_size for image in (*train, *test)], np.int64)
     # A run of an earlier release resumes with the pixels that it has been trained on.
     is_checked = spec.splits_by_content and not spec.pixel_range
     summary = {
@@ -209,7 +208,6 @@ def _read_folders(spec: ImagesSpec, root: str) -> LoadedData:
         "digest": digest,
         "lines": lines,
         "ranges": [[*each] for each in sample_ranges(train)] if is_checked else [],
-        "sizes_digest": hashlib.sha256(sizes_bytes.data).hexdigest(),  # reveals replaced files
     }
     return LoadedData([ResizedImages(train, spec), ResizedImages(test, spec)], summary)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from types import ModuleType
@@ -20,6 +21,7 @@ from torch.overrides import TorchFunctionMode
 from coterie.errors import CheckpointError
 from coterie.machine.compute.torch_device import fork_random_state
 from coterie.machine.dependencies.torch_internals import COMPILED_PREFIX
+from coterie.runs.contents import Contents
 from coterie.runs.log.event_text import join_some
 from coterie.runs.signature import (
     MAX_NAME_CHARS,
@@ -28,6 +30,7 @@ from coterie.runs.signature import (
     changed_tensors,
     checksums_agree,
 )
+from coterie.tasks.datasets.contents.summary import summarize_values
 
 MAX_VALUES = 8192  # of each tensor, so that a large model does not delay the first step
 MAX_DEPTH = 2  # of the containers and plain objects in which modules are looked for
@@ -50,6 +53,21 @@ def pin_unstored(model: nn.Module) -> dict[str, Checksum]:
     tensors = _unstored(model)
     names = sorted(tensors, key=lambda name: not isinstance(tensors[name], nn.Parameter))
     return {name: _checksum(tensors[name]) for name in names[:MAX_UNSTORED]}
+
+
+def summarize_unstored(model: nn.Module) -> Contents:
+    """Summarise all values of the parameters outside the state dict, by their type.
+
+    Machines may load such weights in different types, and then compare only their checksums.
+    """
+    by_type = defaultdict(list)
+    for _, tensor in sorted(_unstored(model).items()):
+        if isinstance(tensor, nn.Parameter):
+            by_type[str(tensor.dtype).removeprefix("torch.")].append(tensor)
+    return {
+        f"its {dtype} weights ({len(tensors)})": summarize_values(tensors)
+        for dtype, tensors in by_type.items()
+    }
 
 
 def check_unstored(

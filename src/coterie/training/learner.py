@@ -32,6 +32,7 @@ from coterie.machine.dependencies.libraries import loaded_libraries
 from coterie.machine.dependencies.torch_import import keep_freed_memory
 from coterie.machine.dependencies.torch_internals import has_gradient_hooks
 from coterie.migrations.checkpoints import migrate_evaluations, migrate_learner
+from coterie.runs.contents import Contents
 from coterie.runs.signature import Signature
 from coterie.sync.fragments import is_large
 from coterie.tasks.base import (
@@ -54,7 +55,7 @@ from coterie.tasks.keras import KerasParts, mean_weight
 from coterie.tasks.learning_check import check_learning
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.type_checks import is_language_model, is_reinforcement, is_table
-from coterie.tasks.unstored_weights import check_resumed
+from coterie.tasks.unstored_weights import check_resumed, summarize_unstored
 from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
@@ -110,6 +111,7 @@ class LearnerSetup:
     batch: int | None = None  # samples of a step over all agents
     until: Mapping[str, float] = field(default_factory=dict)  # the limits of the job
     data_fingerprint: DataFingerprint | None = None  # for agents to compare
+    data_contents: Contents | None = None  # set if agents on several machines compare their copies
     count_round: CountRound | None = None  # set if a framework counts the steps on every agent
     stable_shares: bool = False  # whether the user's loop needs the same rows of every batch
     is_alone: bool = False  # whether the run can have no other agents
@@ -135,6 +137,9 @@ class ModelLearner:
         self.setup = setup
         self.task = setup.task
         self._pins = pin_model(self.task, self.model) if frozen_of is None else {}
+        self._frozen_contents: Contents = {}
+        if setup.data_contents is not None and self._pins:
+            self._frozen_contents = summarize_unstored(self.model)
         self.base_warnings: list[str] = []
         self._check_lines: list[str] | None = None
         is_pretrained = isinstance(self.task, Supervised) and self.task.score_batch_size
@@ -237,6 +242,8 @@ class ModelLearner:
             sources=self.task.source_sizes if isinstance(self.task, MultiSourceTask) else (),
             signature=self.signature(),
             data=self.setup.data_fingerprint,
+            data_contents=self.setup.data_contents or {},
+            frozen_contents=self._frozen_contents,
             sample_costs=self.sample_costs,
             counts_steps=self.setup.count_round is not None,
             needs_common_steps=getattr(self.optimizer, "needs_common_steps", False),

@@ -383,7 +383,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             if failure.full_agent:
                 run.max_ranks[failure.full_agent] = len(attempt.ranks[failure.full_agent]) - 1
             if failure.unfit_agent:
-                self.reject(failure.unfit_agent, f"{failure.cause} {failure.remedy}", run.now_s)
+                reason = f"{failure.cause} {failure.remedy}".strip()
+                self.reject(failure.unfit_agent, reason, run.now_s)
 
     def _abandon(self, cause: str) -> None:
         self.run.attempt = None

@@ -62,6 +62,8 @@ def find_failure(run: RanksRun, attempt: Attempt) -> Failure:
     if end.fault == "checkpoint":
         has_other = run.snapshot is not None and run.restore_from == "auto"
         return Failure(cause, has_other, is_from_own_checkpoint=True)
+    if end.fault == "mismatch":
+        return Failure(cause, bool(run.statuses.keys() - {agent}), unfit_agent=agent)
     if end.fault == "machine":
         return Failure(cause)
     if not run.is_remote(agent) or agent in run.proven:

@@ -35,6 +35,7 @@ class Attempt:
     orders: Mapping[str, RankOrder] = field(default_factory=dict)
     exits: dict[int, RankExit] = field(default_factory=dict)  # in the order of their arrival
     lost_agents: list[str] = field(default_factory=list)
+    began_unix_s: float = field(default_factory=lambda: timestamp_ns() / 1e9)
     failed_at_s: float | None = None
     first_step_s: float | None = None
     stop_reason: str = ""

@@ -276,7 +276,7 @@ def _divide_evaluation(run: Run, first: str) -> dict[str, tuple[int, ...]]:
     trusts_all = agents.in_pool if agents.share_evaluation is None else agents.share_evaluation
 
     def is_trusted(name: str) -> bool:
-        # Another machine's copy of a user's own dataset is compared with ours only on some samples.
+        # The comparison of a user's own dataset may miss a file that native code reads.
         has_same_data = ready.score_batch_size or run.membership.members[name].receives_test
         return bool(trusts_all and run.job.share_data and has_same_data) or run.speaks_for_all(name)
 
@@ -397,6 +397,7 @@ def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
     layout = run.layout
     assert layout is not None
     ready = (member.ready for member in run.membership.members.values() if member.ready)
+    data = run.first_ready[1].data if run.first_ready else None
     return {
         "round": after_round,
         **ledger.to_checkpoint(),
@@ -406,7 +407,7 @@ def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
         "members": list(run.membership.group.members),
         "metrics": run.results.scores.metrics if run.results.scores else {},
         "job": run.job.model_dump(by_alias=True, mode="json"),
-        **({"data": run.data_fingerprint.model_dump(mode="json")} if run.data_fingerprint else {}),
+        **({"data": data.model_dump(mode="json")} if data else {}),
     }
 
 

@@ -32,7 +32,6 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.sync.parser import parse
 from coterie.transport.control import messages
-from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.types import Layout
 from coterie.world import Link, World
 
@@ -58,7 +57,8 @@ class Run(BaseRun):
             check_owner_strategy(job, requested)
         self.layout: Layout | None = None
         self.task_sources: tuple[tuple[tuple[str, ...], int], ...] = ()  # see TaskReady
-        self.data_fingerprint: DataFingerprint | None = None  # of a script's training data
+        # The name and the report of the agent with which all later ones are compared.
+        self.first_ready: tuple[str, messages.TaskReady] | None = None
         self.membership = GroupMembership(
             uses_server=requested is not None and uses_server(requested),
             has_equal_optimizers=_do_optimizers_start_equal(resume),
@@ -386,9 +386,9 @@ class Run(BaseRun):
     def is_training_on(self, name: str) -> bool:
         return self.has_begun and name in self.membership.group.members
 
-    def reject_agent(self, name: str, reason: str) -> None:
+    def reject_agent(self, name: str, reason: str, is_mismatch: bool = False) -> None:
         """Refuse an agent that cannot take part."""
-        self.outbox.send(name, messages.Stop(reason=reason, at_once=True))
+        self.outbox.send(name, messages.Stop(reason=reason, at_once=True, is_mismatch=is_mismatch))
         self.outbox.log(events.Agent(member=name, state="refused", reason=reason))
         self.membership.survey.forget(name)
         self.planning.left_out.discard(name)

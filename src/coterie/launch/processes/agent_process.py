@@ -90,7 +90,7 @@ from coterie.scripts.user_loop.script import run_script
 from coterie.serving.loading.delivery import check_delivery
 from coterie.tasks.building.allowed_calls import EVERY_MODULE, check_calls, check_entry_points
 from coterie.tasks.datasets.passes import seeded_rng
-from coterie.tasks.sharing.loading import is_remote_agent
+from coterie.tasks.sharing.loading import collecting_loaded, contents_by_key, is_remote_agent
 from coterie.tracebacks import traceback_of
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner
@@ -426,7 +426,10 @@ def _run_script(context: ScriptContext, relauncher: Relauncher) -> str:
         prepare_suspension(relauncher.client.dismissed)
         before_leaving.append(relauncher.client.close)  # It sends the script's last messages.
     try:
-        return _print_reason(run_script(replace(context, relaunch=relauncher.request)))
+        reason = run_script(replace(context, relaunch=relauncher.request))
+        if relauncher.client.mismatch:
+            raise AgentRefused(relauncher.client.mismatch)
+        return _print_reason(reason)
     except (CoterieError, OSError) as error:
         if is_remote_agent() and is_disk_full(error) and not was_terminated():
             relauncher.client.close()  # A script can start again only in a new process.
@@ -439,7 +442,9 @@ def _run_script(context: ScriptContext, relauncher: Relauncher) -> str:
 
 
 def _checked_end(client: ControlClient, reason: str) -> str:
-    """Print and return why the run ended, or raise AgentFailed if the coordinator was lost."""
+    """Print and return why the run ended, or raise if this agent was left out or cut off."""
+    if client.mismatch:
+        raise AgentRefused(client.mismatch)
     if client.disconnect_reason:
         raise AgentFailed(client.disconnect_reason)
     return _print_reason(reason)
@@ -556,8 +561,13 @@ def _build_learner(job: Job) -> ModelLearner:
         with rare_collections(), suppress(Exception):  # Building the task reports a real problem.
             import_workload(workload_of(job)[0])
     with repeatable(job.deterministic):  # cuBLAS reads its setting at the first step
-        with seeded_rng(job.seed % 2**64):  # so that all agents split their data alike
+        # The seed makes all agents split their data alike.
+        with seeded_rng(job.seed % 2**64), collecting_loaded() as loaded:
             setup = setup_from_job(job, best_device())
+        if job.may_span_machines:
+            # If the run shares its data, each joined machine compares its copy with the source's.
+            is_compared = is_remote_agent() or not job.share_data
+            setup = replace(setup, data_contents=contents_by_key(loaded) if is_compared else {})
         learner = ModelLearner(setup)
         learner.check_learning()
         learner.warm_up(list(range(min(2, learner.task.num_train))))

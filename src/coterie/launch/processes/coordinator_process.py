@@ -30,8 +30,10 @@ from coterie.coordinator.coordinator import Coordinator
 from coterie.coordinator.files.backup import BackupProvider
 from coterie.coordinator.files.models import ModelProvider
 from coterie.coordinator.files.offer import RunOffer
+from coterie.coordinator.files.own_copies import CopyChecker
 from coterie.coordinator.files.script_files import FolderHub
 from coterie.coordinator.ranks.relaunch import EarlyOutput, relaunch_event
+from coterie.coordinator.ranks.run_state import RanksRun
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.user_scripts import is_log_version
 from coterie.engines.agent_supervisor import AgentSupervisor
@@ -92,6 +94,7 @@ from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk
 from coterie.transport.control.rank_messages import Relaunch
 from coterie.transport.control.sample_key import SampleKey
 from coterie.transport.fetch.broker import FetchBroker
+from coterie.transport.fetch.own_copies import OWN_COPIES
 
 if TYPE_CHECKING:  # A run imports these coordinators only if it needs them.
     from coterie.coordinator.ranks.coordinator import RanksCoordinator
@@ -283,10 +286,17 @@ class CoordinatorProcess:
             self._hub.serve(self._broker)
         if self._offer.shares_samples:
             self._data_source.offer(self.job, self._broker)
+        if self.job.script is not None:  # It may start again with real ranks.
+            self._broker.provide(OWN_COPIES, CopyChecker(self.job, self._ranks_start_s).respond)
         models = ModelProvider(self._broker, self._offer.models)
         if self.job.agents.remote and self.job.agents.local:  # This machine needs them anyway.
             models.prepare()
         self._backup.serve(self._broker)
+
+    def _ranks_start_s(self) -> float:
+        """Return the Unix time at which the present ranks began, or 0 if there are none."""
+        run = self.coordinator.run
+        return run.attempt.began_unix_s if isinstance(run, RanksRun) and run.attempt else 0.0
 
     def _update_backup(self) -> None:
         run = self.coordinator.run

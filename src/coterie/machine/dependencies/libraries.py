@@ -18,14 +18,14 @@ def loaded_libraries() -> dict[str, str]:
     return {name: str(version) for name, version in versions.items() if version}
 
 
-def library_warning(name: str, libraries: Mapping[str, Mapping[str, str]]) -> str:
-    """Return a warning if two agents have different minor versions of a library, or else "".
+def library_mismatch(name: str, libraries: Mapping[str, Mapping[str, str]]) -> str:
+    """Return an error if two agents have different minor versions of a library, or else "".
 
     `libraries` has the result of `loaded_libraries` for each agent.
 
-    >>> library_warning("b", {"a": {"peft": "0.18.0"}, "b": {"peft": "0.18.1", "trl": "1.0.0"}})
+    >>> library_mismatch("b", {"a": {"peft": "0.18.0"}, "b": {"peft": "0.18.1", "trl": "1.0.0"}})
     ''
-    >>> library_warning("b", {"a": {"peft": "0.18.0"}, "b": {"peft": "0.17.1"}})
+    >>> library_mismatch("b", {"a": {"peft": "0.18.0"}, "b": {"peft": "0.17.1"}})
     'b has peft 0.17.1, but a has peft 0.18.0. ... Run `pip install peft==0.18.0` on b.'
     """
     own = libraries[name]

@@ -83,6 +83,11 @@ class ScriptBatches:
         self.num_other_draws = 0  # by other loaders, since this epoch began
         self.expected: Sequence[Items] = ()  # what will probably be fetched next, in order
 
+    @property
+    def stream(self) -> object:
+        """The loader's dataset if it is iterable, and otherwise None."""
+        return self._loader.dataset if self._is_stream else None
+
     def _first_seed(self) -> int:
         """Return a seed that follows the script's own, without drawing any of its numbers."""
         generator = torch.Generator().set_state(self._random_state)

@@ -117,6 +117,7 @@ class SharedSteps:
         )
         self.gradient = StepGradient(model, sizes, self._fetch_here, self.check)
         self.can_repeat = True  # whether a step can be computed again without the script's loop
+        me.framework_data["stream"] = batches.stream
         me.use_loop(self.loop, prepared, self.loop.count_round)
         me.leave_loop = self.leave_epoch
         me.register_state(shared_steps=self)

@@ -8,10 +8,11 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import cache, partial
 from pathlib import Path
+from typing import TYPE_CHECKING, NoReturn
 
 import torch.distributed as dist
 from pydantic import TypeAdapter
@@ -35,7 +36,7 @@ from coterie.machine.files.open_files import flush_open_files
 from coterie.machine.processes.fork_safety import protect_forked_children
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.python_command import allow_imports_from_working_folder
-from coterie.machine.processes.signals import send_signal
+from coterie.machine.processes.signals import SIGKILL, send_signal
 from coterie.runs.folder.written_files import WrittenFiles, key_of
 from coterie.scripts.adapters.reported_metrics import metrics_receiver, watch_metrics
 from coterie.scripts.folder_scan import FolderScan
@@ -49,6 +50,7 @@ from coterie.scripts.ranks.link import AgentLink
 from coterie.scripts.ranks.restore.catch_up import SkippingFailed
 from coterie.scripts.ranks.restore.follow import following_training
 from coterie.scripts.ranks.restore.origin import OwnCheckpointFailed
+from coterie.scripts.ranks.same_libraries import compare_libraries
 from coterie.scripts.read_on_demand import ReadOnDemand, explains
 from coterie.scripts.saved_state import mark_saved_state
 from coterie.scripts.suspension import prepare_suspension
@@ -60,6 +62,9 @@ from coterie.training.random_state import repeatable
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.rank_messages import Fault
 from coterie.transport.fetch.endpoint import ProviderUnavailable
+
+if TYPE_CHECKING:
+    from coterie.transport.fetch.client import FetchClient
 
 MEMORY_INTERVAL_S = 1.0
 MAX_ERROR_CHARS = 2000
@@ -147,6 +152,9 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
         _watch_writes(WrittenFiles(Path.cwd(), setup.records_folder), setup)
     install_backend(setup.network)
     RankGuards(job, link).install()
+    refuse = partial(_refuse_machine, link, os.getpid())
+    if not setup.network.is_one_machine:
+        compare_libraries(refuse)
     threading.Thread(target=_report_memory, args=(link, setup.device), daemon=True).start()
     if job.best is not None:  # on all ranks, because Lightning may reduce metrics as they are read
         watch_metrics()
@@ -159,7 +167,9 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
         seeds.separate()
     with ExitStack() as stack:
         if setup.access is not None:
-            stack.enter_context(_fetching(job, setup.access, link))
+            connect = stack.enter_context(_fetching(job, setup.access, link))
+            if not (job.agents.in_pool or job.engine.has_workspace):  # A workspace is sent.
+                stack.enter_context(_guard_copies(job, setup, connect, refuse))
         stack.enter_context(repeatable(job.deterministic))
         stack.enter_context(following_training(link, setup.snapshots))
         yield
@@ -188,7 +198,7 @@ def _watch_writes(files: WrittenFiles, setup: RankSetup) -> None:
 
 
 @contextmanager
-def _fetching(job: Job, access: RunAccess, link: AgentLink) -> Iterator[None]:
+def _fetching(job: Job, access: RunAccess, link: AgentLink) -> Iterator[Callable[[], FetchClient]]:
     from coterie.agents.files.run_files import RunFiles
     from coterie.agents.shared_data import rank_data_access
     from coterie.transport.connection.locator import Locator
@@ -208,7 +218,33 @@ def _fetching(job: Job, access: RunAccess, link: AgentLink) -> Iterator[None]:
         RunFiles(*run, Path(job.root), Path()),
         rank_data_access(job, access.name, connect, link.warn),
     ):
-        yield
+        yield connect
+
+
+def _guard_copies(
+    job: Job,
+    setup: RankSetup,
+    connect: Callable[[], FetchClient],
+    refuse: Callable[[str], NoReturn],
+) -> AbstractContextManager[None]:
+    from coterie.scripts.ranks.own_copies import OwnCopyGuard
+    from coterie.transport.fetch.own_copies import OWN_COPIES, ComparedPaths
+
+    assert job.script is not None
+    connection_of = cache(lambda pid: connect())  # A forked process needs its own.
+
+    def send(body: bytes) -> bytes:
+        return connection_of(os.getpid()).request(OWN_COPIES, body).result()
+
+    paths = ComparedPaths(os.getcwd(), job.script.args)
+    return OwnCopyGuard(paths, send, refuse, setup.snapshots.earlier_files).installed()
+
+
+def _refuse_machine(link: AgentLink, rank_pid: int, reason: str) -> NoReturn:
+    """End the rank, also from a worker of its loader, so that the run leaves this machine out."""
+    link.report("error", error=reason[:MAX_ERROR_CHARS], fault="mismatch")
+    send_signal(rank_pid, SIGKILL)
+    os._exit(EXIT_FAILED)
 
 
 def _execute(job: Job) -> None:

@@ -185,7 +185,7 @@ class ScriptAgent(ABC):
             reduction: Declares that the loss is a "mean" or a "sum" over independent samples, so
                 that the loop may receive only this agent's samples. By default, the loop sees
                 whole batches. With "other", the model does too.
-            check_data: Whether agents compare a few samples to check that they have the same data.
+            check_data: Whether agents check that they have the same data.
             stable_shares: Whether the loop receives only this agent's rows, and the same ones of
                 every batch, so that it can carry their state between batches. With a declared
                 reduction, the default is True for a model with recurrent layers and a loader
@@ -208,7 +208,6 @@ class ScriptAgent(ABC):
         if not isinstance(accumulate, int) or accumulate < 1:
             raise JobError(f"`accumulate` must be an integer of at least 1, but is {accumulate!r}.")
         prepared = PreparedObjects.of(things)
-        check_data &= not isinstance(prepared.loader.dataset, DrawnSamples)
         self.things = replace(
             prepared, reduction=reduction, checks_data=check_data, stable_shares=stable_shares
         )

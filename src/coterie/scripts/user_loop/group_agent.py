@@ -31,10 +31,12 @@ from coterie.machine.compute.torch_device import fork_random_state, is_machine_e
 from coterie.machine.limits.cpu_quota import make_cores_reader
 from coterie.planner import exact
 from coterie.runs.checkpoints.best_weights import BestScore
+from coterie.runs.contents import Contents
 from coterie.scripts.interruption import Interruption
 from coterie.scripts.user_loop.api import ScriptAgent, T
 from coterie.scripts.user_loop.batches.batch_order import BatchOrder
 from coterie.scripts.user_loop.batches.data_fingerprint import take_fingerprint
+from coterie.scripts.user_loop.batches.drawn_batches import DrawnSamples
 from coterie.scripts.user_loop.batches.prefetch import fetch_batch
 from coterie.scripts.user_loop.batches.shared_loader import SharedLoader
 from coterie.scripts.user_loop.calls.divided_evaluation import divide_evaluations
@@ -82,7 +84,9 @@ from coterie.scripts.user_loop.weight_watch import note_compiled_call
 from coterie.scripts.user_loop.wrappers import PreparedObjects, wrap_optimizers
 from coterie.scripts.write_watcher import current_watcher, unwatched
 from coterie.sync.parser import parse
+from coterie.tasks.datasets.contents.summary import summarize_datasets
 from coterie.tasks.datasets.passes import Streamed
+from coterie.tasks.datasets.samples import MapStyle
 from coterie.training.optimizer_state import needs_closure
 from coterie.training.parameter_vector import named_parameters
 from coterie.training.user_loop import CountRound
@@ -189,7 +193,9 @@ class GroupAgent(ScriptAgent):
         self._optimizers: dict[int, Optimizer] = {}  # as the script holds them
         self._scores = GroupScores(context.job.best, context.execute, context.file_sender)
         self._seeds = ScriptSeeds(context.job.seed, self.name)
+        self.framework_data: dict[str, object] = {}  # what an adapter's loader only stands for
         self._fingerprint: DataFingerprint | None = None
+        self._contents: Contents | None = {} if context.job.may_span_machines else None
         self._count_round: CountRound | None = None
         self._warnings: set[str] = set()
         self._is_returning = False  # whether the run had written files before this set-up
@@ -608,7 +614,8 @@ class GroupAgent(ScriptAgent):
         wrap_backward(loop.backward)
         watch_zero_grad(loop.note_zero_grad)
         self._seeds.separate()
-        self._fingerprint = take_fingerprint(prepared.samples) if prepared.checks_data else None
+        if prepared.checks_data and not isinstance(prepared.samples, DrawnSamples):
+            self._summarize_data(prepared.samples)
         self._optimizers = wrap_optimizers(prepared, loop, self.sum_over_agents)
         if order and loop.loss_check and loop.calls:
             order.keeps_rows = False  # Every agent has all rows.
@@ -640,7 +647,13 @@ class GroupAgent(ScriptAgent):
         self.shares_schedulers = self.restores_loop = False
         take_over_clipping(loop.take_over_clip)
         self._seeds.separate()
-        self._fingerprint = take_fingerprint(prepared.samples)
+        self._summarize_data(prepared.samples)
+
+    def _summarize_data(self, samples: MapStyle) -> None:
+        if self._contents is not None:
+            self._contents = summarize_datasets({"dataset": samples}, self.framework_data)
+        self.framework_data = {}  # The script may free it.
+        self._fingerprint = take_fingerprint(samples)
 
     def update_barriers(self, **observed: object) -> None:
         """Tell the coordinator what the script's loop has shown since it began."""
@@ -748,6 +761,9 @@ class GroupAgent(ScriptAgent):
         assert loop is not None
         assert self.things is not None
         loop.interruption = self.interruption
+        is_drawn = self.things.checks_data and isinstance(self.things.samples, DrawnSamples)
+        if is_drawn and self._contents is not None:  # Only now are its function's arguments known.
+            self._contents = summarize_datasets({"dataset": self.things.samples})
         self.first_weights.begin_training(loop.model, self.is_resumed or self._is_returning)
         num_prepared = len(self.things.schedulers)
         if self.shares_schedulers:
@@ -760,6 +776,7 @@ class GroupAgent(ScriptAgent):
                 device = next(loop.model.parameters()).device.type
                 setup = replace(setup, count_round=self._count_round, device=device)
             setup = replace(setup, data_fingerprint=self._fingerprint, is_alone=self.is_alone)
+            setup = replace(setup, data_contents=self._contents)
             learner = ScriptLearner(setup)
         learner.barriers = self.barriers
         if self.things.schedulers:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 
 from coterie.errors import CoterieError
-from coterie.machine.dependencies.libraries import library_warning, loaded_libraries
+from coterie.machine.dependencies.libraries import library_mismatch, loaded_libraries
 from coterie.model_split import PlannedStage, SplitPlan, StageMachine, Training
 from coterie.planner.split.less_memory import obeys_limits, with_less_memory
 from coterie.planner.split.memory import SAFETY_FACTOR
@@ -290,10 +290,10 @@ class Placement:
         loaded = (await stage.call("load", values)).values
         self._load_s = max(self._load_s, time.perf_counter() - began_s)
         stage.platform = loaded["platform"]
-        if self._libraries.get(planned.agent) != loaded["libraries"]:
-            self._libraries[planned.agent] = loaded["libraries"]
-            if warning := library_warning(planned.agent, self._libraries):
-                self._log(events.RunWarning(text=warning))
+        libraries = self._libraries | {planned.agent: loaded["libraries"]}
+        if mismatch := library_mismatch(planned.agent, libraries):
+            raise StageFailed(planned.agent, mismatch)
+        self._libraries = libraries
 
     async def _unload(self, agent: RemoteAgent) -> None:
         """Free a shard, and wait for that only if another agent may need the memory."""

@@ -79,6 +79,11 @@ class ResizedImages:
         self._has_uncached = False  # whether the cache had no room for one
 
     @property
+    def compared_values(self) -> dict[str, object]:
+        """What the samples are made from. The other attributes are caches."""
+        return {"files": self._paths}
+
+    @property
     def starvation_remedy(self) -> str:
         """What to tell a user whose device waits for these images."""
         if self._has_uncached and not self._fits_memory:

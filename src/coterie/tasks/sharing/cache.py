@@ -84,9 +84,9 @@ class SampleCache:
                 self._changed.notify()
             self.storage.close()
 
-    def describe(self, key: str) -> dict[str, Any]:
-        """Return the source's description of some data."""
-        return self._call(partial(self._link.describe, key))
+    def describe(self, key: str, wants_contents: bool = False) -> dict[str, Any]:
+        """Return the source's description of some data, or the summary of its contents."""
+        return self._call(partial(self._link.describe, key, wants_contents))
 
     def plan(
         self, batches: Iterable[RemoteBatch], replaces: bool = False, is_next: bool = False

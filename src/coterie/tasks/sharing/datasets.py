@@ -30,6 +30,7 @@ class RemoteSamples(Dataset[Any]):
     store: RemoteStore
     description: Mapping[str, Any]
     workers_refusal = SLOW_LINK
+    compared_values: Mapping[str, object] = {}  # The samples are those of the first machine.
 
     def __init__(
         self, cache: SampleCache, address: dict[str, Any], description: Mapping[str, Any]

@@ -57,9 +57,9 @@ class SourceLink:
         self._latency_s = math.inf  # of the fastest request
         self._last_response_s = 0.0
 
-    def describe(self, key: str) -> dict[str, Any]:
-        """Return the source's description of some data."""
-        return self._request({"key": key})[0]
+    def describe(self, key: str, wants_contents: bool = False) -> dict[str, Any]:
+        """Return the source's description of some data, or the summary of its contents."""
+        return self._request({"key": key, "wants_contents": wants_contents})[0]
 
     def fetch(
         self,

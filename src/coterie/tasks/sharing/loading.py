@@ -6,7 +6,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, TypeVar, cast
+
+from coterie.runs.contents import MAX_NAME_CHARS, Contents
 
 T = TypeVar("T")
 SCRIPT_KEY = "shared_dataset"
@@ -20,10 +23,24 @@ class LoadedData:
     summary: Mapping[str, Any] = field(default_factory=dict)
     notes: Sequence[str] = ()  # warnings, which may name local paths and so are not compared
 
+    @cached_property
+    def contents(self) -> Contents:
+        """A summary of all values and files of the datasets that this machine has read itself."""
+        from coterie.tasks.datasets.contents.summary import (  # It imports torch.
+            summarize_datasets,
+            summarize_values,
+        )
+
+        names = ["dataset"] if len(self.datasets) == 1 else ["train", "test"]
+        names += [f"dataset {number}" for number in range(2, len(self.datasets))]
+        contents = summarize_datasets(dict(zip(names, self.datasets, strict=False)))
+        return contents | {"the labels and statistics": summarize_values([dict(self.summary)])}
+
 
 Read = Callable[[], LoadedData]
 Loader = Callable[[str, Read], LoadedData]
 _loader: ContextVar[Loader | None] = ContextVar("loader", default=None)
+_loaded: ContextVar[dict[str, LoadedData] | None] = ContextVar("loaded", default=None)
 
 
 @contextmanager
@@ -36,6 +53,26 @@ def loading_with(loader: Loader | None) -> Iterator[None]:
         _loader.reset(token)
 
 
+@contextmanager
+def collecting_loaded() -> Iterator[dict[str, LoadedData]]:
+    """Collect the results of `load_data` within the block, by key."""
+    loaded: dict[str, LoadedData] = {}
+    token = _loaded.set(loaded)
+    try:
+        yield loaded
+    finally:
+        _loaded.reset(token)
+
+
+def contents_by_key(loaded: Mapping[str, LoadedData]) -> Contents:
+    """Return the summaries of all this data, under names that include its key."""
+    return {
+        f"{name} of {key}"[:MAX_NAME_CHARS]: part
+        for key, data in loaded.items()
+        for name, part in data.contents.items()
+    }
+
+
 def is_remote_agent() -> bool:
     """Return whether this agent has joined from another machine, as only those have a loader."""
     return _loader.get() is not None
@@ -44,8 +81,11 @@ def is_remote_agent() -> bool:
 def load_data(key: str, read: Read) -> LoadedData:
     """Read data, or receive it from the run. `key` identifies it on every machine."""
     loader = _loader.get()
-    with loading_with(None):  # Data that `read` loads is part of this data.
-        return read() if loader is None else loader(key, read)
+    with loading_with(None), collecting_loaded():  # Data that `read` loads is part of this data.
+        data = read() if loader is None else loader(key, read)
+    if (loaded := _loaded.get()) is not None:
+        loaded[key] = data
+    return data
 
 
 def load_dataset(key: str, factory: Callable[[], T]) -> T:

@@ -11,6 +11,8 @@ from typing import Any
 from torch.utils.data import Subset
 
 from coterie.errors import JobError, JoinError, quoted
+from coterie.runs.contents import Content, differing_parts
+from coterie.runs.log.event_text import join_some
 from coterie.tasks.datasets.passes import Transformed, get_rng_states, set_rng_states
 from coterie.tasks.datasets.samples import UnlabelledSamples
 from coterie.tasks.images import ImageSet
@@ -65,12 +67,20 @@ class Receiver:
                     f"This machine could not load {key} ({problem}), and the first machine cannot "
                     f"send it: {offered['error']}"
                 )
+            if differing := self._differing_parts(key, local):
+                raise JoinError(
+                    f"This machine's copy of {key} differs from the first machine's in "
+                    f"{differing}, and the samples cannot be sent: {offered['error']}"
+                )
             return local
         is_comparable = all(part["digest"] for part in offered["datasets"])
+        is_similar = (
+            is_comparable and own.descriptions.get(key, {}).get("digest") == offered["digest"]
+        )
         if local is None or problem:
             cause = "" if os.strerror(errno.ENOENT) in problem else f" ({problem})"
             print(f"receives {key} from the first machine{cause}", flush=True)
-        elif is_comparable and own.descriptions[key].get("digest") == offered["digest"]:
+        elif is_similar and not self._differing_parts(key, local):
             return local
         else:
             relation = "differs from" if is_comparable else "cannot be compared with"
@@ -84,6 +94,15 @@ class Receiver:
         parts = enumerate(offered["datasets"])
         datasets = [remote_dataset(self.cache, address | {"part": n}, part) for n, part in parts]
         return LoadedData(datasets, offered["summary"], offered["notes"])
+
+    def _differing_parts(self, key: str, local: LoadedData) -> str:
+        """Name the parts in which this machine's copy differs, if the source has loaded one."""
+        own = local.contents
+        described = self.cache.describe(key, wants_contents=True).get("contents")
+        if described is None:
+            return ""
+        theirs = {name: Content.model_validate(each) for name, each in described.items()}
+        return join_some([*differing_parts(own, theirs), *sorted(own.keys() ^ theirs.keys())], ", ")
 
     def _explain_storage(self) -> None:
         if not self._has_explained:

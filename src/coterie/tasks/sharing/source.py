@@ -35,7 +35,7 @@ from coterie.tasks.sharing.loading import SCRIPT_KEY, LoadedData, Read
 from coterie.tasks.sharing.own_generators import find_generators, seeded_states
 from coterie.tasks.sharing.packing import pack
 
-NUM_PROBED = 64  # samples that are compared if a dataset is not in memory
+NUM_PROBED = 64  # samples that are compared exactly, beside the contents of the whole dataset
 CHECK_EVERY = 16  # One in this many samples is read twice.
 STREAM_WINDOW_BYTES = 256 << 20
 ATTRIBUTES = ("classes", "class_to_idx", "targets", "labels")  # Others may hold secrets.
@@ -194,16 +194,13 @@ def _tensors_of(dataset: Any) -> Sequence[Tensor]:
 
 
 def _values_in_memory(dataset: Any) -> Iterator[bytes | memoryview]:
-    """Yield as much of a dataset's content as is known without reading files."""
+    """Yield the tensors and indices of a dataset, which cost little to compare exactly."""
     yield from (raw_bytes(tensor).data for tensor in _tensors_of(dataset))
     if isinstance(dataset, ColumnDataset):
         yield dataset.digest.encode()
-    elif type(dataset) in (list, tuple, np.ndarray):
-        yield from map(encode, dataset)
     elif isinstance(dataset, Subset | Transformed):
         yield encode(np.asarray(getattr(dataset, "indices", ())))
-        with suppress(JobError):  # A transform may convert objects that cannot be sent.
-            yield from _values_in_memory(dataset.dataset)
+        yield from _values_in_memory(dataset.dataset)
 
 
 def _reader_of(key: str, dataset: Any) -> SampleReader:
@@ -228,6 +225,7 @@ class SampleSource:
         self.descriptions: dict[str, dict[str, Any]] = {}
         self.failure = "The job does not load it there."  # the response for all other keys
         self._readers: dict[str, list[SampleReader]] = {}
+        self._loaded: dict[str, LoadedData] = {}
 
     def load(self, key: str, read: Read) -> LoadedData:
         """Read data and describe it. This method is a `Loader`."""
@@ -246,6 +244,7 @@ class SampleSource:
         except Exception as error:  # Agents that have the data can still train.
             self.descriptions[key] = {"error": quoted(error)}
         set_rng_states(states)
+        self._loaded[key] = data
         return data
 
     def _describe(self, key: str, data: LoadedData) -> dict[str, Any]:
@@ -268,9 +267,11 @@ class SampleSource:
         return is_safe and request.get("rng_states") is None
 
     def respond(self, body: bytes) -> bytes:
-        """Respond to a request for a description or for samples."""
+        """Respond to a request for a description, for contents or for samples."""
         request = decode(body)
         description = self.descriptions.get(request["key"], {"error": self.failure})
+        if request.get("wants_contents"):
+            return encode(self._contents(request["key"]))
         if "indices" not in request or "error" in description:
             return encode(description)
         if request["digest"] != description["digest"]:
@@ -279,6 +280,14 @@ class SampleSource:
             return encode(self._read(request))
         except Exception as error:  # raised by the user's dataset
             return encode({"error": quoted(error)})
+
+    def _contents(self, key: str) -> dict[str, Any]:
+        """Summarise data only on request, because that reads all its files once."""
+        if key not in self._loaded:
+            return {}
+        return {
+            "contents": {n: each.model_dump() for n, each in self._loaded[key].contents.items()}
+        }
 
     def _read(self, request: dict[str, Any]) -> dict[str, Any]:
         reader = self._readers[request["key"]][request["part"]]

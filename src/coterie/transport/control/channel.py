@@ -167,6 +167,7 @@ class ControlClient:
         self._shared_values: dict[str, str] = {}
         self._has_shared_value = threading.Condition()
         self.stop_reason = ""  # why this agent has to leave at once
+        self.mismatch = ""  # that reason, if this agent's data, weights or libraries differ
         self.should_rejoin = False  # whether it then has to join again
         self._is_closed = False
         self._groups = GroupReceiver(lambda contact, lists: self.post_lists(contact, lists))
@@ -364,6 +365,7 @@ class ControlClient:
             with self._has_shared_value:
                 self.should_rejoin |= message.should_rejoin
                 self.stop_reason = message.reason
+                self.mismatch = message.reason if message.is_mismatch else self.mismatch
                 self._has_shared_value.notify_all()
         if not self.intercept(message):
             self.inbox.put(message)

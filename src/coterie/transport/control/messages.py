@@ -26,6 +26,7 @@ from coterie.leases import (
 )
 from coterie.machine.processes.activity_meter import Activity
 from coterie.runs.comparison import BatchLosses
+from coterie.runs.contents import Contents
 from coterie.runs.signature import Signature
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.file_offers import FileOffer, OfferClosed, OfferWeights, PieceRequest
@@ -175,6 +176,9 @@ class TaskReady(WireMessage):
     schedule_follows: Literal["nothing", "loss", "scores"] = "nothing"  # per epoch
     signature: Signature = Signature()  # stored for prediction, export and serving
     data: DataFingerprint | None = None  # set for a script's training data
+    # These are summarised only if the run may span machines.
+    data_contents: Contents = Field(default_factory=dict)
+    frozen_contents: Contents = Field(default_factory=dict)  # of weights outside the state dict
     sample_costs: tuple[Count, ...] = ()  # the relative work for each sample, if it varies
     num_test: Count = 0  # if agents can divide the test samples
     score_batch_size: Count = 0  # if it is known before the first evaluation
@@ -763,6 +767,7 @@ class Stop(WireMessage):
     reason: str
     at_once: bool = False
     should_rejoin: bool = False  # If true, it rejoins as a new agent, since the run resumes.
+    is_mismatch: bool = False  # whether the agent's data, weights or libraries are not the run's
     signal: StopSignal | None = None  # that interrupts a script, unless the run has reached a limit
 
 

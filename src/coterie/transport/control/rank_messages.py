@@ -20,7 +20,7 @@ from coterie.transport.control.message_base import (
     WireMessage,
 )
 
-Fault = Literal["script", "memory", "machine", "network", "skipping", "checkpoint"]
+Fault = Literal["script", "memory", "machine", "network", "skipping", "checkpoint", "mismatch"]
 SUSPENDED = "suspended"  # why the ranks of a queued script stop when the pool interrupts them
 HANDLER_S = 30.0  # for which a script may go on training after its handler has received SIGTERM
 

@@ -11,7 +11,6 @@ LOOP = """
 from coterie.scripts.ranks.restore import drift
 drift.pause_after_s = lambda cost_s: 0.0
 drift.describe_platform = lambda device: str(rank * {are_unlike})
-drift.loaded_libraries = lambda: dict(peft=f"0.{{18 + rank * {has_other_peft}}}.0")
 if {is_deterministic}:
     torch.are_deterministic_algorithms_enabled = lambda: True
 for epoch in range(3):
@@ -20,7 +19,7 @@ for epoch in range(3):
     if rank and not epoch:
         net.weight.data.mul_({factor})
 """
-DEFAULTS = {"are_unlike": 1, "has_other_peft": 0, "is_deterministic": 0, "factor": 1 + 5e-5}
+DEFAULTS = {"are_unlike": 1, "is_deterministic": 0, "factor": 1 + 5e-5}
 
 
 @pytest.mark.parametrize(
@@ -28,7 +27,6 @@ DEFAULTS = {"are_unlike": 1, "has_other_peft": 0, "is_deterministic": 0, "factor
     [
         ({}, True, ""),
         ({"factor": 1.001, "are_unlike": 0}, False, ""),
-        ({"are_unlike": 0, "has_other_peft": 1}, False, "has peft 0.19.0"),
         ({"is_deterministic": 1}, False, "can drift apart by rounding"),
     ],
 )

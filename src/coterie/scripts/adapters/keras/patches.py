@@ -77,6 +77,10 @@ def _fit(script: AdaptedScript, run: Original, model: Any, /, *args: Any, **opti
     if not _trains_otherwise(script):
         LIBRARY.require_supported()
         offer_plain_run(script.me)
+        if fit.steps is None:
+            script.me.framework_data = {
+                n: call.arguments.get(n) for n in ("x", "y", "sample_weight")
+            }
         fit.has_tf_data = is_tf_data(call.arguments.get("x"))
         with (
             loading_repeatably(script.me, *map(call.arguments.get, ("x", "validation_data"))),

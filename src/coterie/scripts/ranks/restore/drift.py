@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from coterie.errors import TrainingError
-from coterie.machine.dependencies.libraries import library_warning, loaded_libraries
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.capture import is_dense
 from coterie.scripts.ranks.restore.observe import Training
@@ -57,13 +56,10 @@ class DriftChecks:
         self.check_at_s = time.monotonic() + pause_s
 
     def _compare_machines(self) -> bool:
-        """Warn if library versions differ, and return whether the ranks' weights need syncing."""
+        """Return whether the ranks' weights need syncing."""
         is_deterministic = torch.are_deterministic_algorithms_enabled()
-        own = describe_platform(self.training.device), loaded_libraries(), is_deterministic
-        platforms, libraries, are_deterministic = zip(*self.peers.share(own), strict=True)
-        name = f"rank {self.peers.rank}"
-        if warning := library_warning(name, {"rank 0": libraries[0], name: own[1]}):
-            self.link.warn(warning)
+        own = describe_platform(self.training.device), is_deterministic
+        platforms, are_deterministic = zip(*self.peers.share(own), strict=True)
         are_unlike = len(set(platforms)) > 1
         if are_unlike and any(are_deterministic):
             self.link.warn(DETERMINISTIC_WARNING)

@@ -28,8 +28,8 @@ def meet(store: Any, name: str, num_others: int, plan: Any, patience_s: float) -
     proposal = CANCELLED
     if plan is None:
         store.add(arrivals, 1)
-        _wait_for(lambda: store.check([outcome]), patience_s)
-    elif _wait_for(lambda: store.add(arrivals, 0) == num_others, patience_s):
+        wait_for(lambda: store.check([outcome]), patience_s)
+    elif wait_for(lambda: store.add(arrivals, 0) == num_others, patience_s):
         proposal = json.dumps(plan)
     return json.loads(store.compare_set(outcome, "", proposal))
 
@@ -39,11 +39,12 @@ def exchange(name: str, value: Any, patience_s: float) -> dict[int, Any]:
     store = default_store()
     keys = [f"{name}/{rank}" for rank in range(dist.get_world_size())]
     store.set(keys[dist.get_rank()], json.dumps(value))
-    _wait_for(lambda: store.check(keys), patience_s)
+    wait_for(lambda: store.check(keys), patience_s)
     return {at: json.loads(store.get(key)) for at, key in enumerate(keys) if store.check([key])}
 
 
-def _wait_for(condition: Callable[[], bool], patience_s: float) -> bool:
+def wait_for(condition: Callable[[], bool], patience_s: float) -> bool:
+    """Poll a condition, and return whether it has held in time."""
     start_s = time.monotonic()
     while not condition():
         if (waited_s := time.monotonic() - start_s) > patience_s:

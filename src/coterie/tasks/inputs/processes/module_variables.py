@@ -1,4 +1,4 @@
-"""Observes which module-level variables of the user's code a worker reads or assigns.
+"""Observes which module-level variables of the user's code a dataset reads or assigns.
 
 Most of these variables have nothing to do with the dataset, and some change in every step.
 """
@@ -30,7 +30,7 @@ def is_user_namespace(namespace: Namespace) -> bool:
 
 
 class VariableUses:
-    """Records every use of these namespaces' variables. Only a worker may do that to its modules.
+    """Records every use of these namespaces' variables, which makes those uses slower.
 
     >>> namespace = {"scale": 2, "step": 0}
     >>> uses = VariableUses([namespace], known=set())
@@ -40,12 +40,20 @@ class VariableUses:
 
     def __init__(self, namespaces: Iterable[Namespace], known: set[Variable]) -> None:
         self.found: set[Variable] = set()
-        for namespace in namespaces:
+        self._namespaces = list(namespaces)
+        for namespace in self._namespaces:
             for name, value in list(namespace.items()):
                 variable = (id(namespace), name)
                 if variable not in known and _may_matter(name, value):
-                    del namespace[name]
-                    namespace[_ObservedName(variable, self.found)] = value
+                    observed = _ObservedName(variable, self.found)
+                    namespace[observed] = namespace.pop(name)
+
+    def close(self) -> None:
+        """Give the variables their plain names again."""
+        for namespace in self._namespaces:
+            for observed in [name for name in namespace if type(name) is _ObservedName]:
+                name = sys.intern(observed._variable[1])
+                namespace[name] = namespace.pop(observed)
 
 
 def _may_matter(name: object, value: object) -> bool:
@@ -71,5 +79,4 @@ class _ObservedName(str):
         self._found.add(self._variable)
         return self._variable[1] == other
 
-    def __hash__(self) -> int:
-        return hash(self._variable[1])
+    __hash__ = str.__hash__  # No other thread can run between the removal and the return of a key.

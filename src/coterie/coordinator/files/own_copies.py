@@ -1,0 +1,34 @@
+"""Compares the files that ranks read on joined machines with this machine's."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from coterie.config.job import Job
+from coterie.machine.files.content_digests import content_digests, was_changed_since
+from coterie.transport.fetch.own_copies import ComparedPaths, DifferingCopies, OwnCopies
+
+
+@dataclass(frozen=True)
+class CopyChecker:
+    """Responds to the requests of joined ranks."""
+
+    job: Job
+    get_start_s: Callable[[], float]  # The script may have written the files that changed later.
+
+    def respond(self, agent: str, body: bytes) -> bytes:
+        """Return the paths at which this machine has another file. Missing files do not count."""
+        theirs = OwnCopies.model_validate_json(body).digests
+        if not (start_s := self.get_start_s()):  # The rank that asks is about to end.
+            return DifferingCopies(paths=()).model_dump_json().encode()
+        assert self.job.script is not None
+        compared = ComparedPaths(self.job.root, self.job.script.args)
+        paths = {name: os.path.abspath(os.path.join(self.job.root, name)) for name in theirs}
+        own = content_digests(filter(compared.name_of, paths.values()))
+        differing = [
+            name for name, path in paths.items() if own.get(path, theirs[name]) != theirs[name]
+        ]
+        outdated = (name for name in differing if not was_changed_since(paths[name], start_s))
+        return DifferingCopies(paths=tuple(outdated)).model_dump_json().encode()

@@ -1,0 +1,49 @@
+"""The request with which a joined machine has its own copies of a script's files compared."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from coterie.transport.control.message_base import WireMessage
+
+OWN_COPIES = "own-copies"
+
+
+class OwnCopies(WireMessage):
+    """The digests of files, by their names in `ComparedPaths`."""
+
+    digests: dict[str, str]
+
+
+class DifferingCopies(WireMessage):
+    """The paths at which the first machine has other content."""
+
+    paths: tuple[str, ...]
+
+
+class ComparedPaths:
+    """The visible files in the project, and in the paths that a script's arguments name.
+
+    A response confirms a guess of a file's content, so no other file may be compared.
+
+    >>> paths = ComparedPaths(os.getcwd(), ["--data=../photos"])
+    >>> [paths.name_of(os.path.abspath(each)) for each in ("a/b", ".env", "../photos/c", "../d")]
+    ['a/b', '', '../photos/c', '']
+    """
+
+    def __init__(self, root: str, arguments: Sequence[str]) -> None:
+        self._prefixes = {os.path.join(os.path.abspath(root), ""): ""}
+        for value in filter(None, (word.rpartition("=")[2] for word in arguments)):
+            path = os.path.abspath(os.path.join(root, value))
+            if path != os.path.dirname(path):
+                self._prefixes.setdefault(path + os.sep, value.rstrip("/\\") + "/")
+
+    def name_of(self, path: str) -> str:
+        """Return the name that an absolute path has on every machine, or "" if it is left out."""
+        path += os.sep
+        for prefix, name in self._prefixes.items():
+            if path.startswith(prefix) and f"{os.sep}." not in path[len(prefix) - 1 :]:
+                name += path[len(prefix) :].replace(os.sep, "/")
+                return name[:-1].encode(errors="backslashreplace").decode()  # for JSON
+        return ""

@@ -1,0 +1,101 @@
+"""A joined machine whose copy of one file is outdated never trains on it."""
+
+import pytest
+
+from coterie.runs.log.event_log import read
+from tests.support.private_network import CODE, private_network
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+DATA = """
+import torch
+
+class Labels(torch.utils.data.Dataset):
+    def __len__(self):
+        return 200
+
+    def __getitem__(self, index):
+        with open(f"labels/{index}.txt") as file:
+            label = float(file.read())
+        if label:
+            open("trained-on-outdated", "w").close()
+        return torch.ones(1), torch.tensor([label])
+
+def net():
+    return torch.nn.Linear(1, 1)
+"""
+SCRIPT = """
+import coterie, torch, data
+model = data.net()
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+samples = data.Labels()
+{share}
+for inputs, labels in loader:
+    optimizer.zero_grad()
+    torch.nn.functional.mse_loss(model(inputs), labels).backward()
+    optimizer.step()
+"""
+PREPARE = """
+loader = torch.utils.data.DataLoader(samples, 20)
+model, optimizer, loader = coterie.join().prepare(model, optimizer, loader)
+"""
+DDP = """
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(model)
+sampler = torch.utils.data.DistributedSampler(samples, shuffle=False)
+loader = torch.utils.data.DataLoader(samples, 10, sampler=sampler, num_workers=1)
+"""
+JOB = """
+name: train
+task: {model: "data:net", train: "data:Labels", test: "data:Labels", loss: "torch.nn:MSELoss"}
+optimizer: {call: "torch.optim:SGD", with: {lr: 0.1}}
+batch: 20
+until: {epochs: 1}
+"""
+OPTIONS = "--invite", "--agents", 1, "--set", "agents.use_all=true"
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with private_network(tmp_path, "owner", "laptop", mbit_per_s=100) as (owner, laptop):
+        for host in (owner, laptop):
+            (host.folder / "data.py").write_text(DATA)
+            (host.folder / "job.yaml").write_text(JOB)
+            (host.folder / "train.py").write_text(SCRIPT.format(share=PREPARE))
+            (host.folder / "ddp.py").write_text(SCRIPT.format(share=DDP).replace("coterie, ", ""))
+            (host.folder / "labels").mkdir()
+            for index in range(200):
+                is_outdated = host is laptop and index == 103
+                (host.folder / f"labels/{index}.txt").write_text(str(int(is_outdated)))
+        yield owner, laptop
+    assert not [*tmp_path.rglob("trained-on-outdated")]
+
+
+@pytest.mark.parametrize("command", ["run train.py", "train --no-share-data job.yaml"])
+def test_an_agent_is_left_out_and_told_why(hosts, command):
+    owner, laptop = hosts
+    verb, *words = command.split()
+    run = owner.start(verb, *OPTIONS, *words)
+    joined = laptop.start("join", run.await_output(CODE)[1])
+    assert joined.wait() != 0
+    assert "differs from that on agent-0 in the .txt files of `dataset`" in joined.output
+    run.await_output("refused +laptop")
+
+
+def test_an_agent_receives_the_samples_if_it_may(hosts):
+    owner, laptop = hosts
+    run = owner.start("train", *OPTIONS, "job.yaml")
+    laptop.start("join", run.await_output(CODE)[1])
+    assert run.wait() == 0, run.output
+    assert "on laptop differs from the first machine's, so laptop receives" in run.output
+
+
+def test_ranks_continue_without_that_machine(hosts):
+    owner, laptop = hosts
+    run = owner.start("run", *OPTIONS, "--ranks", 2, "ddp.py")
+    laptop.start("join", run.await_output(CODE)[1])
+    assert run.wait() == 0, run.output
+    assert "Its copy of labels/103.txt differs" in run.output
+    events = read(owner.folder / "runs/ddp/events.jsonl")
+    placements = [event["ranks"] for event in events if event["kind"] == "ranks"]
+    assert placements == [{"agent-0": [0], "laptop": [1]}, {"agent-0": [0, 1]}]
