@@ -1,5 +1,6 @@
 """A column that nearly reads as dates or amounts is read rightly, or refused by name."""
 
+from dataclasses import replace
 from datetime import date, timedelta
 
 import pytest
@@ -107,6 +108,17 @@ def test_other_amounts_and_dates_are_refused_with_an_option(forms, cause):
 )
 def test_names_and_codes_with_digits_are_not_refused(cells):
     assert fit(cells).kind not in ("number", "date")
+
+
+def test_the_dash_of_an_accounting_format_is_zero():
+    column = fit([f" ${n}.50 " if n % 4 else " $-   " for n in N])
+    assert (column.missing, read(column, [" $-   "])) == (None, [0])
+
+
+def test_a_workbook_with_decimal_commas_as_text_is_not_misread():
+    column = fit([f"{n}.5" for n in N])
+    with pytest.raises(JobError, match=r"'1\.435' in line 3 is ambiguous"):
+        read_columns(replace(table(["3.237,67", "1.435"]), decimal="."), [column])
 
 
 def test_many_periods_are_dates():

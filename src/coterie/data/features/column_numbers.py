@@ -153,6 +153,8 @@ def read_numbers(
     numbers |= {name: _read_known(table, bare, name, each) for name, each in known.items()}
     if not table.decimal:
         _check_one_mark(bare, known)
+    for name in (name for name, each in known.items() if each.decimal == table.decimal):
+        _check_one_mark(bare, {name: known[name]})  # A workbook may store its numbers as text.
     for name in (name for name, each in notations.items() if each.unit == "%"):
         is_bare_S = table.cells(name).is_number & (numbers[name] != 0)
         if is_bare_S.any() and (abs(numbers[name][is_bare_S]) <= 1).all():

@@ -51,7 +51,8 @@ def find_marks(cells: Column, allows_word: bool, known: Collection[str] = ()) ->
     if not all(map(_is_value, probed)):
         return []
     counts = count_cells(cells.take(rows).replaced(str.strip))
-    marks = [cell for cell in counts if not is_blank(cell)]
+    # Excel's accounting format shows 0 as "$ -".
+    marks = [c for c in counts if not (is_blank(c) or _is_amount_of_zero(c))]
     words = [mark for mark in marks if not _PUNCTUATION.fullmatch(mark) and mark not in known]
     if len(marks) > MAX_MARKS or len(words) > allows_word:
         return []
@@ -62,6 +63,14 @@ def find_marks(cells: Column, allows_word: bool, known: Collection[str] = ()) ->
         if len(cells.take(valued).distinct[0]) <= FEW_VALUES:  # It is one more category.
             return []
     return sorted(marks)
+
+
+def _is_amount_of_zero(cell: str) -> bool:
+    return (
+        cell.count("-") == 1
+        and bool(unit_of(cell.replace("-", "0")))
+        and not any(map(str.islower, cell))
+    )
 
 
 def _is_value(cell: str) -> bool:

@@ -105,6 +105,6 @@ def _official_languages() -> list[str]:
     counts = Counter(
         language
         for territory in babel.Locale(ENGLISH).territories
-        for language in babel.languages.get_official_languages(territory, de_facto=True)
+        for language in babel.languages.get_official_languages(str(territory), de_facto=True)
     )
     return [language for language, _ in counts.most_common() if babel.localedata.exists(language)]
