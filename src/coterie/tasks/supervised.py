@@ -46,6 +46,14 @@ from coterie.tasks.keras import (
     wrap_keras_metric,
 )
 from coterie.tasks.loss_weights import cross_entropy_weight, has_class_weights, own_loss_weight
+from coterie.tasks.missing_targets import (
+    check_own_masking,
+    incomplete_target,
+    known_values,
+    masked_mean,
+    num_answered,
+    unreduced_loss,
+)
 from coterie.tasks.outputs import extract_predictions, own_loss, predict_by_name
 from coterie.types import Batch
 
@@ -241,9 +249,30 @@ class Supervised(DatasetTask):
         return Batch(gather(self.train, indices, self.collate), len(indices))
 
     @cached_property
+    def _incomplete_target(self) -> Tensor | None:
+        is_plain = self.predict is predict_pairs and self.collate is default_collate
+        return incomplete_target(self.train, self.test) if is_plain else None
+
+    @cached_property
+    def _masked_loss(self) -> Criterion | None:
+        """The loss for each value if some targets are NaN, which a step could not ask cheaply."""
+        target = self._incomplete_target
+        return None if target is None else unreduced_loss(self.criterion, target)
+
+    def check_learning(self, model: nn.Module) -> Sequence[str]:
+        """Say that missing targets are masked, or raise JobError if the loss would be NaN."""
+        if self._masked_loss is not None:
+            return [
+                f"The targets of {self.name} that are NaN are left out of its loss and metrics."
+            ]
+        if self._incomplete_target is not None:
+            check_own_masking(self.name, self.criterion, self._incomplete_target)
+        return []
+
+    @cached_property
     def is_weighted(self) -> bool:
         """Whether the loss is averaged over units other than samples, such as tokens."""
-        if self.get_weight is not None or has_class_weights(self.criterion):
+        if self.get_weight is not None or has_class_weights(self.criterion) or self._masked_loss:
             return True
         return self.criterion is own_loss and (
             own_loss_weight(nn.Identity(), self.fetch([0]).data) is not None
@@ -253,6 +282,8 @@ class Supervised(DatasetTask):
         """Return the number of samples or other units that a batch's loss is averaged over."""
         if self.get_weight is not None:
             return float(self.get_weight(batch.data))
+        if self._masked_loss is not None:
+            return num_answered(batch.data[-1])
         if self.criterion is own_loss:
             found = own_loss_weight(model, batch.data)
         else:
@@ -274,7 +305,11 @@ class Supervised(DatasetTask):
         if isinstance(self.criterion, nn.Module):
             self.criterion.to(device)  # class weights have to be on the device of the predictions
         judged = predictions if self.criterion is own_loss else extract_predictions(predictions)
-        return self.criterion(judged, targets)
+        if (unreduced := self._masked_loss) is None:
+            return self.criterion(judged, targets)
+        if isinstance(unreduced, nn.Module):
+            unreduced.to(device)
+        return masked_mean(unreduced, judged, targets)
 
     def score(self, model: nn.Module) -> dict[str, float]:
         """Evaluate each metric on the whole test set, and return them with `test_loss`.
@@ -309,6 +344,8 @@ class Supervised(DatasetTask):
                     raise
                 continue
             test.adapt([data, outputs], num)  # Large inputs have large activations.
+            if self._masked_loss is not None:
+                outputs = known_values(*outputs)
             weight = self.weight(model, Batch(data, num))  # 0 for a batch without labels
             loss_sum = keras_parts.total_loss(loss).item() * weight if weight else 0.0
             arguments = to_device(outputs, torch.device("cpu")) if self.metrics else ()

@@ -25,7 +25,8 @@ class Table:
     Args:
         inputs: A tensor or any map-style dataset, which is read on demand.
         answers: The targets by task name, with one row per input. A missing target is NaN, or -100
-            for integers.
+            for integers. Single values of a target may be NaN too. Its metrics then receive the
+            known values as one vector.
 
     Raises:
         JobError: If a task has a different number of targets than there are inputs.

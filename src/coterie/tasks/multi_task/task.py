@@ -508,6 +508,12 @@ class MultiTask(DatasetTask):
             self.balance_version,
         )
 
+    def check_learning(self, model: nn.Module) -> Sequence[str]:
+        """Ask the questions of each head's task."""
+        assert isinstance(model, MultiTaskNet)
+        heads = {name: task for name, task in self.tasks.items() if isinstance(task, Supervised)}
+        return [line for n, task in heads.items() for line in task.check_learning(model.heads[n])]
+
     def remarks(self, model: nn.Module) -> tuple[str, ...]:
         """Return warnings about tasks that were left out of the run or skipped in a step."""
         assert isinstance(model, MultiTaskNet)
