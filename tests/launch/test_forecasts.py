@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from coterie import load, predict, preprocess
+from coterie import evaluate, load, predict, preprocess
 from coterie.config.job import parse_job
 from coterie.data.files.sources import DataSource
 from coterie.data.series.fitting import ForecastOptions
@@ -395,11 +395,12 @@ def test_zeros_are_not_added_without_their_known_columns():
         fit(known=["price"])
 
 
-def test_losing_to_a_simple_method_causes_a_warning():
-    write(t=DAYS, y=N.clip(0, 94))
+def test_a_simple_method_that_clearly_wins_is_delivered():
+    write(t=DAYS, y=N.clip(0, 94) + (N == 97) / 2)
     output = " ".join(coterie("train t.csv --label y --forecast 5 --epochs 1").output.split())
-    assert "the last value has an rmse of 0" in output
-    assert "The forecast is worse than the last value" in output
+    assert output.index("no better than the last value") < output.index("result rmse 0.2236")
+    assert [row["y"] for row in predict("t", "t.csv")] == [94] * 5
+    assert evaluate("t", "t.csv")["rmse"] == pytest.approx(0.2236, abs=1e-4)
 
 
 @pytest.mark.slow

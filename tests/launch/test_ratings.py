@@ -6,14 +6,20 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from coterie import predict
 from coterie.config.job import load_job, parse_job
+from coterie.config.table_spec import TableSpec
 from coterie.data.features import table_fitting
 from coterie.data.features.table_encoding import unfamiliar_values
 from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 from coterie.launch.jobs.held_out import HeldOutOptions
 from coterie.launch.jobs.table_job import table_job
-from coterie.tasks.building.table_task import build_model, read_datasets
+from coterie.serving.http.app import ServingApp
+from coterie.serving.loading.open import open_model
+from coterie.tasks.building.table_task import build_model, load_table_task, read_datasets
+from coterie.tasks.learning_check import check_learning
+from tests.support.asgi import answer_of
 from tests.support.commands import coterie
 
 RANDOM = np.random.default_rng(0)
@@ -108,3 +114,47 @@ def test_an_unknown_id_is_reported_without_factors_too():
     columns = parse_job({"name": "t", **fit()[2]}).task.inputs
     table = CsvTable(("b",), (("77",),), (2,))
     assert "not trained on" in unfamiliar_values(table, {"b": table.cells("b")}, columns)[0]
+
+
+@pytest.mark.parametrize("labels", [RATINGS, (RATINGS > 0) * 1])
+def test_a_recommender_ranks_the_items_that_a_user_has_not_rated(labels):
+    times = np.datetime64("2024-01-01") + np.arange(3000) % 400
+    write(a=USERS, b=ITEMS, age=USERS % 50, genre=ITEMS % 3, t=times, y=labels)
+    assert "--use recommend=b" in coterie("train t.csv --label y --epochs 1").output
+    new = np.setdiff1d(ITEMS, ITEMS[USERS == 7])
+    same = {"a": 7, "age": 7, "t": times[USERS == 7].max()}
+    write(
+        "new.csv", b=new, genre=new % 3, **{name: [each] * len(new) for name, each in same.items()}
+    )
+    outputs = np.array([row["output"] for row in predict("t", "new.csv")]).reshape(len(new), -1)
+    scores = outputs[:, 0] if labels is RATINGS else 1 / (1 + np.exp(outputs @ [1, -1]))
+    write("users.csv", A=["7.0", "7.0", 999])
+    use = {"recommend": "b", "top": 40}
+    rows = predict("t", "users.csv", use=use)
+    own = rows[: len(new)]
+    assert [row["b"] for row in own] == [str(each) for each in new[np.argsort(-scores)]]
+    assert [row["y"] for row in own] == pytest.approx(sorted(scores)[::-1], abs=1e-5)
+    assert [(row["a"], row["rank"]) for row in rows[len(new) :]] == [
+        ("999", n + 1) for n in range(40)
+    ]
+    printed = coterie("predict t --use recommend=b --use top=1").stdout.splitlines()
+    assert (printed[0], len(printed)) == ("a,rank,b,y", 111)
+    app = ServingApp(open_model("t", use=use))
+    body = {"instances": [{"a": 7}, {"a": "999"}]}
+    response = answer_of(app, "POST", "/v1/models/t:predict", body).json
+    assert [row["b"] for row in response["predictions"]] == [row["b"] for row in rows]
+    assert "average a" in response["warnings"][0]
+    with pytest.raises(JobError, match="does not read age as IDs"):
+        open_model("t", use={"recommend": "age"})
+
+
+def test_a_column_beyond_its_bins_stops_the_run():
+    write(a=1000 + NOISE, y=RATINGS)
+    task = {
+        "kind": "table",
+        "train": "t.csv",
+        "label": "y",
+        "columns": [{"name": "a", "bins": [0, 1]}],
+    }
+    with pytest.raises(JobError, match="All numbers of a lie beyond their `bins`"):
+        check_learning(load_table_task("t", TableSpec(**task), "."))

@@ -6,12 +6,14 @@ import random
 import pytest
 import torch
 import torch.nn.functional as F
+from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import TensorDataset
 
 import coterie
+from coterie.errors import JobError
 from coterie.monitor.summary_table import summary_rows
-from coterie.runs.verdict import CONSTANT
+from coterie.runs.verdict import BASE_MODEL, CONSTANT
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.tabular import accuracy
 from coterie.tasks.unsupervised.autoencoder import Autoencoder
@@ -81,6 +83,25 @@ def test_the_summary_warns_of_a_useless_model(tmp_path, is_useless):
     (entry,) = summary["baseline"]
     assert (entry["metric"], entry["value"], bool(entry["warning"])) == ("hits", 0.7, is_useless)
     assert dict(summary_rows(summary)).get("warning", "") == entry["warning"]
+    assert summary_rows(summary)[0][0] == ("warning" if is_useless else "result")
+
+
+@pytest.mark.parametrize(("base_hits", "is_delivered"), [(0.5, True), (0.705, True), (0.9, False)])
+def test_weights_that_lose_to_the_base_model_are_not_delivered(tmp_path, base_hits, is_delivered):
+    class Finetuned(Supervised):
+        def trivial_scores(self, model):
+            return BASE_MODEL, {"hits": base_hits}
+
+    data = TensorDataset(INPUTS, LABELS)
+    task = Finetuned("t", nn.Linear(3, 3), data, data, metrics={"hits": lambda p, t: 0.7})
+    result = train(task, tmp_path)
+    assert ("load_code" in result.summary) == is_delivered
+    step = result.summary["best"][0]["step"]
+    if not is_delivered:
+        with pytest.raises(JobError, match=f"base model is better.*--step {step}"):
+            coterie.load(result, model=nn.Linear(3, 3))
+    model = coterie.load(result, "best" if is_delivered else step, model=nn.Linear(3, 3))
+    assert torch.equal(model.weight, load_file(result.summary["best"][0]["path"])["weight"])
 
 
 def test_the_job_gives_the_direction_of_a_metric(tmp_path):

@@ -85,6 +85,11 @@ def predict(
     (settings := PredictSettings(**given, out=Path(out) if out else None)).check()
     suffix = settings.out.suffix.lower() if settings.out else ""
     paths = _paths(data)
+    if "recommend" in settings.use_keys:
+        from coterie.launch.inference.recommend import predict_top_items
+
+        _, top = predict_top_items(name_of_argument(run), paths, settings, runs)
+        return settings.out or top
     if Source.find(name_of_argument(run), runs).is_forecast:
         from coterie.launch.inference.forecast import predict_future
 

@@ -49,7 +49,7 @@ class ForecastSpec(JobSection):
     context: Steps
     """The number of past time steps that the model reads."""
     test_from: Name
-    """The first date of the test period, which gives the score and selects nothing."""
+    """The first date of the test period, which gives the score and selects no weights."""
     validation: Steps
     """The number of time steps before `test_from` that are held out to select the best weights."""
     weights: dict[Method, Annotated[Number, Field(ge=0)]] | None = None

@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 from pydantic import Field, PositiveInt, model_validator
 
 from coterie.config.chat_options import TemplateOptions
+from coterie.config.column_spec import Name
 from coterie.config.fields import CallableRef, JobSection, omitted_if_none
 from coterie.errors import JobError
 
@@ -72,8 +73,13 @@ class UseSpec(JobSection):
     state: bool | None = None
     """Whether a recurrent policy reads one observation and its `state`, instead of the episode so
     far. An export does so unless `shape` gives the length of the episodes."""
+    recommend: Name | None = None
+    """The column of items in a table of ratings. The model then takes users, and returns the top
+    items that they have not rated. If several columns could hold the users, `columns` names one."""
+    top: PositiveInt | None = None
+    """The number of items that `recommend` returns for each user. The default is 10."""
 
-    _serialize = omitted_if_none("threshold", "language", "flatten", "state")
+    _serialize = omitted_if_none("threshold", "language", "flatten", "state", "recommend", "top")
 
     @property
     def min_score(self) -> float:
@@ -91,6 +97,8 @@ class UseSpec(JobSection):
                 "`transform` needs `content`, which says what it receives. Set it to numbers, "
                 "text, image or record."
             )
+        if self.top and not self.recommend:
+            raise JobError("`top` needs `recommend`, which names the column of items. Set both.")
         if self.content == "record" and (self.transform is None or not self.columns):
             raise JobError("`content: record` needs `transform` and `columns`. Set both.")
         return self

@@ -26,6 +26,8 @@ from coterie.launch.jobs.inherited_job import inherited_job
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
 from coterie.launch.start.starting_point import StartingPoint
 from coterie.machine.console.shell_commands import shell_words
+from coterie.runs.checkpoints.best_weights import BEST_FILE
+from coterie.runs.checkpoints.outperformed import base_model_remedy, outperformed_step
 from coterie.runs.checkpoints.stored_weights import BEST
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.log import events
@@ -314,6 +316,8 @@ class Finetuning(ReadyJob):
         if self.serve_options is not None:
             arguments = shell_words(run_folder, *self.serve_options)
             advice = f"Serve the model with: coterie serve {arguments}"
+        if step := outperformed_step(run_folder / BEST_FILE):
+            advice = base_model_remedy(step)
         self.write_output(None, [*lines, advice])
         return fields
 

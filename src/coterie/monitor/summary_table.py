@@ -66,8 +66,8 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
     }
     lines = {heading: ", ".join(filter(None, parts)) for heading, parts in rows.items()}
     notes = [("note", text) for text in (*texts_of(summary, "notes"), _return_note(summary))]
-    notes += [("warning", text_of(each, "warning")) for each in summary.get("baseline") or ()]
-    return [(heading, line) for heading, line in (*lines.items(), *notes) if line]
+    verdicts = [("warning", text_of(each, "warning")) for each in summary.get("baseline") or ()]
+    return [(heading, line) for heading, line in (*verdicts, *lines.items(), *notes) if line]
 
 
 def _return_note(summary: Event) -> str:

@@ -13,6 +13,7 @@ from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import AnySpec
 from coterie.runs.checkpoints.best_weights import all_scores, best_file, event_fields
+from coterie.runs.checkpoints.outperformed import outperformed_step
 
 
 def weights_summary(job: Job, run_folder: Path, checkpoint_folder: Path | None) -> dict[str, Any]:
@@ -25,7 +26,7 @@ def weights_summary(job: Job, run_folder: Path, checkpoint_folder: Path | None) 
     if not paths and checkpoint_folder is not None:
         paths = sorted(checkpoint_folder.rglob("model.safetensors"))[:1]
         paths = paths or list(checkpoint_folder.glob("shards"))
-    if not paths:
+    if not paths or outperformed_step(paths[0]):
         return {"best": best}
     acts = isinstance(job.task, ReinforcementSpec)
     code = load_code(job, paths[0])

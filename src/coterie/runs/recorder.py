@@ -57,7 +57,7 @@ from coterie.runs.log.event_log import WARNING_PREFIX, BufferedEventLog, StoredE
 from coterie.runs.log.event_text import EventCallback
 from coterie.runs.log.shown_metrics import describe_weakest
 from coterie.runs.summary_history import UNREAD_KINDS, with_history
-from coterie.runs.verdict import compare_with_baselines
+from coterie.runs.verdict import compare_with_baselines, withhold_outperformed
 
 REQUEST_INTERVAL_S = 0.1  # between two checks for save and stop requests
 SPACE_TIMEOUT_S = 3600.0
@@ -401,6 +401,7 @@ class RunRecorder:
             if is_ok and self._job and self._job.task:
                 summary.baseline = [*compare_with_baselines(self._job, self.folder, self.warn)]
                 summary = _with_weakest_class(summary, self._job, self.folder)
+                withhold_outperformed(self.folder, summary.baseline)
             weights = weights_summary(self._job, self.folder, saved) if self._job else {}
             path = str(saved) if saved else None
             results = self.log(

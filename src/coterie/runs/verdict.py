@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,9 +12,12 @@ from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job
 from coterie.config.task_specs import TEST_LOSS, MultiSpec, SeparateSpec
 from coterie.runs.checkpoints.best_weights import BestScore, best_file, logged_scores, read_score
+from coterie.runs.checkpoints.outperformed import base_model_remedy, mark_outperformed
 from coterie.runs.log.event_text import metrics_of
 from coterie.runs.log.shown_metrics import (
+    FORECAST_MARGIN,
     SIMPLE_FORECASTS,
+    delivered_method,
     shown_baselines,
     shown_name,
     shown_value,
@@ -24,7 +27,9 @@ BaselineScores = dict[str, dict[str, list[float]]]  # as in `events.Scores.basel
 CONSTANT = "the best constant prediction"
 BASE_MODEL = "the base model"
 UNTRAINED = "the untrained model"
-FORECAST_MARGIN = 1.1  # The best of four methods in hindsight often wins by a little.
+BASE_MODEL_MARGIN = (
+    0.01  # Weights whose score is this close to the base model's are still delivered.
+)
 REMEDIES = {
     CONSTANT: "Check the inputs and labels, train for longer, or try another learning rate.",
     BASE_MODEL: "Keep the base model, or train again with a lower learning rate.",
@@ -73,7 +78,31 @@ def compare_with_baselines(
                         "model."
                     )
                 entry = {"task": task, "name": name, "metric": metric, "value": value}
-                yield entry | {"warning": _warning(job, task, name, score, value)}
+                warning = _warning(job, task, name, score, value)
+                if name == BASE_MODEL and stored and _is_clearly_worse(score, value):
+                    entry["outperformed"] = True
+                    warning = _outperformed_warning(score, value, stored.num_steps)
+                yield entry | {"warning": warning}
+
+
+def withhold_outperformed(run: Path, comparisons: Iterable[Mapping[str, Any]]) -> None:
+    """Keep commands from using weights as the best ones if the base model is better."""
+    for each in comparisons:
+        if each["name"] == BASE_MODEL:
+            mark_outperformed(run / best_file(each["task"]), "outperformed" in each)
+
+
+def _is_clearly_worse(score: BestScore, value: float) -> bool:
+    is_close = math.isclose(score.value, value, rel_tol=BASE_MODEL_MARGIN)
+    return replace(score, value=value).beats(score.value) and not is_close
+
+
+def _outperformed_warning(score: BestScore, value: float, step: int) -> str:
+    own, other = (shown_value(score.metric, each) for each in (score.value, value))
+    return (
+        f"The model is no better than the base model: its `{shown_name(score.metric)}` is "
+        f"{own:.4g}, against {other:.4g}, so the run does not deliver it. {base_model_remedy(step)}"
+    )
 
 
 def _compare_forecast(task: str, metrics: Mapping[str, float]) -> Iterator[dict[str, Any]]:
@@ -83,11 +112,18 @@ def _compare_forecast(task: str, metrics: Mapping[str, float]) -> Iterator[dict[
         rounding = 1e-5 * max(metrics.get(each, 0) for each in SIMPLE_FORECASTS)
         warning = (
             f"The forecast{task and f' for {task}'} is worse than {name} in the test period: its "
-            f"`rmse` is {own:.4g}, against {other:.4g}. Check whether the series has changed, "
-            "and train again when you have more rows."
+            f"`rmse` is {own:.4g}, against {other:.4g}. That period is too short to rule out "
+            "chance, so train again when you have more rows."
         )
         entry = {"task": task, "name": name, "metric": "negative_rmse", "value": -other}
-        yield entry | {"warning": "" if own <= FORECAST_MARGIN * other + rounding else warning}
+        if own <= FORECAST_MARGIN * other + rounding:
+            warning = ""
+        if delivered_method(metrics):
+            warning = (
+                f"The model{task and f' for {task}'} is no better than {name} in the test period, "
+                "so the run delivers that method. The result is its score."
+            )
+        yield entry | {"warning": warning}
 
 
 def _warning(job: Job, task: str, name: str, score: BestScore, value: float) -> str:

@@ -1,11 +1,13 @@
 """The model, the loss and the metrics of a forecast.
 
 Samples of the test period have no weight, so they influence neither the loss that selects the best
-weights nor the model's share of the forecast.
+weights nor the model's share of the forecast. Only a simple method that wins clearly in that period
+replaces the whole forecast.
 """
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import Any
 
@@ -28,14 +30,16 @@ from coterie.data.series.samples import (
 )
 from coterie.data.series.simple_forecasts import inverse_error_weights
 from coterie.machine.compute.torch_device import has_float64
+from coterie.runs.log.shown_metrics import FORECAST_MARGIN, MODEL_WEIGHT
 from coterie.tasks.supervised import SupervisedOptions
 from coterie.tasks.tabular import negative_rmse
 
-MODEL_WEIGHT = "model_weight"  # Loading a run copies this metric into its model.
 MODEL_POWER = 2
 # The best of many epochs looks too good on few dates. A validation period of this many horizons
 # halves the model's weight relative to that of the simple forecast, and a shorter one cuts it more.
 DOUBT_HORIZONS = 8
+# By chance, the logarithm of a ratio of two rmse varies by about 1 / √n on n samples.
+NUM_STANDARD_ERRORS = 2
 NETWORK_GAIN = 0.1  # The linear model learns first, because it extrapolates better.
 
 
@@ -112,7 +116,7 @@ def forecast_options(spec: ForecastSpec) -> SupervisedOptions:
     trust = spec.validation / (spec.validation + DOUBT_HORIZONS * spec.horizon)
     metrics = {
         "negative_rmse": partial(_combined_negative_rmse, trust),
-        MODEL_WEIGHT: partial(_model_weight, trust),
+        MODEL_WEIGHT: partial(_delivered_weight, trust),
     }
     return {"metrics": {**metrics, **baselines}, "predict": _predict_alone}
 
@@ -130,10 +134,24 @@ def _model_weight(trust: float, predictions: Tensor, targets: Tensor) -> float:
     return round(float(trust * own / (trust * own + other)), 2)
 
 
-def _combined_negative_rmse(trust: float, predictions: Tensor, targets: Tensor) -> float:
+def _delivered(trust: float, predictions: Tensor, targets: Tensor) -> tuple[float, float]:
+    """Return the model's share of the forecast that a run delivers, and that forecast's rmse."""
     simple = targets[:, COMBINED, None]
     weight = _model_weight(trust, predictions, targets)
-    return _negative_rmse(simple + weight * (predictions - simple), targets)
+    rmse = -_negative_rmse(simple + weight * (predictions - simple), targets)
+    others = [_simple_rmse(FIRST_METHOD + n, predictions, targets) for n in range(len(METHODS))]
+    num_test = int((targets[:, ERROR_WEIGHT] == 0).sum())
+    margin = max(FORECAST_MARGIN, math.exp(NUM_STANDARD_ERRORS / math.sqrt(num_test)))
+    rounding = 1e-5 * max(others)
+    return (0.0, min(others)) if rmse > margin * min(others) + rounding else (weight, rmse)
+
+
+def _delivered_weight(trust: float, predictions: Tensor, targets: Tensor) -> float:
+    return _delivered(trust, predictions, targets)[0]
+
+
+def _combined_negative_rmse(trust: float, predictions: Tensor, targets: Tensor) -> float:
+    return -_delivered(trust, predictions, targets)[1]
 
 
 def _negative_rmse(predictions: Tensor, targets: Tensor) -> float:

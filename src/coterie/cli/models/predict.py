@@ -56,6 +56,7 @@ def predict(
 
         coterie predict digits new.csv --out predictions.csv
         coterie predict people new.csv --id customer
+        coterie predict ratings users.csv --use recommend=movie
         coterie predict models/encoder corpus.parquet --out vectors.parquet --invite
     """
     with command_output(as_json) as write_output, keep_awake(), interrupted_by_sigterm():
@@ -68,8 +69,8 @@ def predict(
 
         out = options.out
         suffix = out.suffix.lower() if out else ".json" if as_json else ".csv"
-        if ModelSource.find(source, runs).is_forecast:
-            _predict_future(source, files or (), options, runs, suffix, write_output)
+        if ModelSource.find(source, runs).is_forecast or "recommend" in options.use_keys:
+            _predict_new_rows(source, files or (), options, runs, suffix, write_output)
             return
         if not files:
             _predict_test_samples(source, options, runs, suffix, write_output)
@@ -99,7 +100,7 @@ def _print(
         write_output(None, block)
 
 
-def _predict_future(
+def _predict_new_rows(
     source: str,
     files: Sequence[Path],
     options: PredictOptions,
@@ -108,9 +109,11 @@ def _predict_future(
     write_output: WriteOutput,
 ) -> None:
     from coterie.launch.inference.forecast import predict_future
+    from coterie.launch.inference.recommend import predict_top_items
     from coterie.serving.outputs.text_formats import as_csv
 
-    model, rows = predict_future(source, files, options, runs)
+    predict_rows = predict_top_items if "recommend" in options.use_keys else predict_future
+    model, rows = predict_rows(source, files, options, runs)
     if out := options.out:
         write_output({"path": str(out), "samples": len(rows)}, [f"Wrote {out}."])
     else:

@@ -61,6 +61,12 @@ def num_tokens(column: ColumnSpec) -> int:
     return HASHES_PER_CATEGORY if column.num_buckets else 0
 
 
+def column_of_codes(columns: Sequence[ColumnSpec]) -> list[str]:
+    """Return the name of the column from which each code of a row comes."""
+    names = [column.name for column in columns for _ in codes_of(column)]
+    return names + [column.name for column in columns for _ in range(num_tokens(column))]
+
+
 def encode_compact(
     values: Mapping[str, Any], columns: Sequence[ColumnSpec], tokenize: Tokenize | None = None
 ) -> NDArray[np.float32]:

@@ -148,6 +148,16 @@ def unfamiliar_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpe
     return [*notes, *_note_values(table, request_values(table, raw, columns), columns)]
 
 
+def columns_beyond_bins(raw: Columns, columns: Iterable[ColumnSpec]) -> list[str]:
+    """Name the columns whose numbers differ, but all count as the same edge of their bins."""
+    names = []
+    for name, bins in ((each.name, each.bins) for each in columns if each.bins):
+        low, high = np.fmin.reduce(raw[name]), np.fmax.reduce(raw[name])
+        if low < high and (high <= bins[0] or low >= bins[-1]):
+            names.append(name)
+    return names
+
+
 def _lists_ids(column: ColumnSpec) -> bool:
     names = column.categories or ()
     are_numbers = column.other and len(names) > FEW_VALUES and all(map(str.isdecimal, names))

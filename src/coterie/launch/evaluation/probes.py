@@ -68,15 +68,17 @@ def probe_result(
     run_folder: Path, prepared: FinetuningJob, root: str, own: nn.Module | None = None
 ) -> Probe:
     """Try the run's best weights, which `coterie chat` uses too. `own` has trained them here."""
+    from coterie.runs.checkpoints.stored_weights import BEST
     from coterie.serving.loading.load import load_trained, read_weights
     from coterie.serving.loading.source import Source
 
     source = Source.find(run_folder)
+    step = source.outperformed_step or BEST
     _free_memory()
     if own is None:
-        return _probe(load_trained(source, device=best_device()).module, prepared, root)
+        return _probe(load_trained(source, step, device=best_device()).module, prepared, root)
     own.zero_grad()
-    own.load_state_dict(read_weights(source.weights().path))
+    own.load_state_dict(read_weights(source.weights(step).path))
     return _probe(own, prepared, root)
 
 

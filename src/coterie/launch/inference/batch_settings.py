@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -144,6 +144,18 @@ class PredictSettings(BatchSettings):
             raise JobError("--resume continues the predictions for a file. Name it with --out.")
         if self.top_p is not None and not self.temperature:
             raise JobError("--top-p has no effect on greedy responses. Add --temperature.")
+
+    def check_in_process(self, result: str, *allowed: str) -> None:
+        """Refuse the options of batch jobs for a result whose rows are not those of its input."""
+        names = ("step", "device", "encoding", *allowed)
+        unused = (each for each in fields(self) if each.name not in ("out", *names))
+        if any((getattr(self, each.name) or None) != (each.default or None) for each in unused):
+            raise JobError(
+                f"{result} is computed in one process, and has fixed columns. Run the command "
+                f"directly, with no options other than --out, --json, --{', --'.join(names)}."
+            )
+        if self.out and (suffix := self.out.suffix.lower()) in (".npy", ".parquet"):
+            raise JobError(f"{result} cannot be written as {suffix}. Use .csv, .json or .jsonl.")
 
     def order(self, suffix: str) -> Order:
         """Return what replicas compute for a result of this format."""

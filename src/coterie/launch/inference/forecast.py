@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 from coterie.data.files.sources import DataSource
-from coterie.errors import JobError
 from coterie.launch.inference.batch_settings import PredictSettings
 from coterie.launch.protect_inputs import check_outputs, recording_reads
 from coterie.machine.files.private_files import as_private_as
@@ -19,21 +17,12 @@ from coterie.serving.outputs.class_predictions import as_rows
 from coterie.serving.outputs.text_formats import write_predictions
 from coterie.tasks.building.table_task import reading_history
 
-SUPPORTED = ("step", "device", "encoding", "out")
-
 
 def predict_future(
     name: str, paths: Sequence[Path], settings: PredictSettings, runs: Path
 ) -> tuple[ForecastModel, list[dict[str, Any]]]:
     """Forecast what follows these files or else the training data, and write `settings.out`."""
-    unused = (each for each in fields(PredictSettings) if each.name not in SUPPORTED)
-    if any((getattr(settings, each.name) or None) != (each.default or None) for each in unused):
-        raise JobError(
-            "A forecast is computed in one process, and has fixed columns. Run the command "
-            "directly, with no options other than --out, --json, --step, --device and --encoding."
-        )
-    if (out := settings.out) and out.suffix.lower() in (".npy", ".parquet"):
-        raise JobError(f"A forecast cannot be written as {out.suffix}. Use .csv, .json or .jsonl.")
+    settings.check_in_process("A forecast")
     with recording_reads() as read:
         model = settings.open_model(name, runs)
     assert isinstance(model, ForecastModel)
@@ -41,7 +30,7 @@ def predict_future(
     data = DataSource.of(paths) if paths else DataSource.of(model.spec.train, source.root)
     with reading_history(as_run_reads(data, model.spec, settings.encoding), model.spec) as history:
         rows = [*as_rows(model.forecast(history))]
-    if out:
+    if out := settings.out:
         inputs = [source.path, *(file.path for file in data.files())]
         check_outputs([out], [*inputs, *read])
         with as_private_as(inputs, out):

@@ -22,6 +22,7 @@ from coterie.data.tables.records import read_all_columns
 from coterie.errors import JobError
 from coterie.launch.jobs.held_out import HeldOutOptions, with_validation
 from coterie.launch.jobs.table_schema import describe_schema, with_embeddings, with_encoder
+from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.log.event_text import join_some
 
 MIN_STEPS = 1000
@@ -162,6 +163,9 @@ def _advice(fitted: FittedTable, is_classification: bool | None) -> Iterator[str
             f"Rows are held out at random, so the score does not measure predictions for later "
             f"dates in {list_columns(dates)}. For those, pass --split-by-time COLUMN{forecast}."
         )
+    if ids := [column["name"] for column in columns if "factors" in column]:
+        option = shell_words("--use", f"recommend={ids[-1]}")
+        yield f"To rank {ids[-1]} for each {ids[0]}, pass {option} to predict or serve."
     may_be_ratings = len(classes) > 2 and all(map(str.isdecimal, classes))
     if is_classification is None and may_be_ratings and any("factors" in c for c in columns):
         yield "To predict ratings as numbers instead of classes, pass --objective regression."

@@ -11,6 +11,7 @@ from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.checkpoints.best_weights import best_file, read_score
 from coterie.runs.checkpoints.checkpoint import run_checkpoints
 from coterie.runs.checkpoints.manifest import read_meta, shard_files, verify_files
+from coterie.runs.checkpoints.outperformed import outperformed_step
 from coterie.runs.folder.run_lock import find_user
 
 BEST = "best"
@@ -74,7 +75,7 @@ def find_weights(
     """
     wanted = normalize_step(step)
     best = run / best_file(task)
-    if wanted == BEST and best.exists():
+    if best.exists() and wanted in (BEST, outperformed_step(best)):
         score = read_score(best)
         return StoredWeights(best, _best_version(best), metrics=score.metrics if score else {})
     folders = run_checkpoints(run)

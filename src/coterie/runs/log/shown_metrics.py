@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 
 # The scores of the best constant prediction, which built-in tasks report among their metrics.
@@ -16,6 +17,8 @@ SIMPLE_FORECASTS = {
 }
 # The index and the recall of the class with the lowest recall, if the classes are unequal.
 WEAKEST = "weakest_class", "weakest_recall"
+MODEL_WEIGHT = "model_weight"  # Loading a forecast copies this metric into its model.
+FORECAST_MARGIN = 1.1  # The best of four methods in hindsight often wins by a little.
 BASELINES = {
     **{key: f"{name} has an rmse of" for key, name in SIMPLE_FORECASTS.items()},
     TRIVIAL_ACCURACY: "always predicting the most frequent class has an accuracy of",
@@ -44,6 +47,18 @@ def describe_weakest(metrics: Mapping[str, float], classes: Sequence[str]) -> li
     if number is None or not classes:
         return []
     return [f"The weakest class is {classes[int(number)]}, with a recall of {recall:.3g}."]
+
+
+def delivered_method(metrics: Mapping[str, float]) -> str:
+    """Return the key of the simple forecast that has replaced a model, or else "".
+
+    >>> delivered_method({"negative_rmse": -2.0, "model_weight": 0.0, "drift_rmse": 2.0})
+    'drift_rmse'
+    """
+    if metrics.get(MODEL_WEIGHT) != 0:
+        return ""
+    rmse = -metrics.get("negative_rmse", math.nan)
+    return next((key for key in SIMPLE_FORECASTS if metrics.get(key) == rmse), "")
 
 
 def shown_name(name: str) -> str:

@@ -35,6 +35,7 @@ from coterie.serving.models.policy import ACTION, as_traceable, is_sampled
 from coterie.serving.models.sentence_embeddings import SentenceEncoder
 from coterie.serving.models.torch_model import TorchModel, call_module, name_outputs
 from coterie.serving.outputs.text_formats import writing
+from coterie.serving.recommender import Recommender
 from coterie.tasks.reinforcement.episodes import SAMPLED
 
 SUFFIXES = {"safetensors": ".safetensors", "torch-export": ".pt2", "onnx": ".onnx"}
@@ -67,6 +68,8 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
     Raises:
         JobError: If the model cannot be exported, or the export gives different outputs.
     """
+    if isinstance(model, Recommender):
+        raise JobError("An export predicts ratings, not top items. Remove `recommend` from --use.")
     model = model.network if isinstance(model, ForecastModel) else without_generation(model)
     if not isinstance(model, TorchModel):
         raise JobError(

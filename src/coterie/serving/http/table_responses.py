@@ -55,7 +55,7 @@ def write_table_predictions(
         values = [*describe_outputs(outputs, model.class_names, frozenset(outputs))]
         if not is_by_row:
             values = {name: [row[name] for row in values] for name in values[0]}
-    elif len(outputs) > 1:  # the columns of a forecast
+    elif len(outputs) > 1:  # the columns of a forecast or of recommendations
         values = [*as_rows(outputs)] if is_by_row else {n: a.tolist() for n, a in outputs.items()}
     else:
         (values,) = (output.tolist() for output in outputs.values())

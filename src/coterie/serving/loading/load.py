@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from coterie.config.fields import CallableRef
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.reinforcement_specs import ReinforcementSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
 from coterie.data.pretrained.adapter_folder import apply_adapter
@@ -29,6 +30,7 @@ from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.folder.run_argument import Run, name_of_argument
 from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.runs.log.shown_metrics import MODEL_WEIGHT, delivered_method
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
 from coterie.serving.loading.build import (
@@ -47,7 +49,7 @@ from coterie.tasks.building.dataset_task import model_source
 from coterie.tasks.building.reinforcement_task import reinforcement_task
 from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tasks.datasets.samples import built
-from coterie.tasks.forecasting import MODEL_WEIGHT, CombinedForecaster
+from coterie.tasks.forecasting import CombinedForecaster
 from coterie.tasks.reinforcement.actor_critic import ActorCritic
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.episodes import SAMPLED
@@ -203,12 +205,25 @@ def load_trained(
     if isinstance(module, ActorCritic):
         module.is_sampled = _was_sampled(source, stored, module.is_sampled)
     if isinstance(module, CombinedForecaster):
-        weight = _latest_metrics(source, stored).get(MODEL_WEIGHT, module.model_weight)
-        module.model_weight.fill_(weight)
+        source = _apply_shares(module, source, _latest_metrics(source, stored))
     if not base_name(source.spec):
         _check_own_base(module, source, signature)
     module = move_to_device(module, device)
     return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
+
+
+def _apply_shares(
+    module: CombinedForecaster, source: Source, metrics: Mapping[str, float]
+) -> Source:
+    """Weight a forecast's model as it was scored, and return a source with its simple methods."""
+    module.model_weight.fill_(metrics.get(MODEL_WEIGHT, module.model_weight))
+    method = delivered_method(metrics).removesuffix("_rmse")
+    job = source.job
+    if not (method and job and isinstance(job.task, TableSpec) and job.task.forecast):
+        return source
+    forecast = job.task.forecast.model_copy(update={"weights": {method: 1.0}})
+    task = job.task.model_copy(update={"forecast": forecast})
+    return replace(source, job=job.model_copy(update={"task": task}))
 
 
 def _check_own_base(module: nn.Module, source: Source, signature: Signature) -> None:

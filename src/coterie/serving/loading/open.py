@@ -52,6 +52,7 @@ from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.model import EMBEDDING, Batching
 from coterie.serving.models.sentence_embeddings import MODULES_FILE, SentenceEncoder, with_pooling
 from coterie.serving.models.torch_model import TorchModel
+from coterie.serving.recommender import Recommender
 from coterie.tasks.building.kinds import from_spec
 from coterie.tasks.datasets.data_signature import INPUT, describe_data
 from coterie.tasks.multi_task.network import MultiTaskNet
@@ -214,6 +215,8 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
     )
     if isinstance(found.spec, TableSpec) and found.spec.forecast:
         return ForecastModel.of(model, found.spec)
+    if isinstance(found.spec, TableSpec) and use_spec.recommend:
+        return Recommender.of(model, found.spec, found.root, use_spec)
     if isinstance(task, Detection):  # Testing its batches would take a minute on a CPU.
         return replace(model, batching=Batching("a detector reads one image at a time"))
     model = replace(model, batching=model_batching(model))
@@ -267,7 +270,11 @@ def merged_use(spec: AnySpec | None, changes: Mapping[str, Any]) -> UseSpec:
     kept = getattr(spec, "use", None) or UseSpec()
     if not changes:
         return kept
-    if isinstance(spec, TableSpec) and (others := changes.keys() - {"classes"}):
+    recommends = "recommend" in changes
+    if recommends and not (isinstance(spec, TableSpec) and spec.forecast is None):
+        raise JobError("`recommend` needs a run on a table of ratings. Remove it from --use.")
+    allowed = {"classes", "recommend", "top", *["columns"] * recommends}
+    if isinstance(spec, TableSpec) and (others := changes.keys() - allowed):
         raise JobError(
             f"This model reads the columns that its job declares, so `{min(others)}` cannot be "
             "changed. Remove it from --use."

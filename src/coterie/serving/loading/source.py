@@ -16,6 +16,8 @@ from coterie.data.pretrained.hub.failures import DownloadError
 from coterie.data.pretrained.model_cache import NAME_FILE
 from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, download, is_hub_name
 from coterie.errors import JobError
+from coterie.runs.checkpoints.best_weights import best_file
+from coterie.runs.checkpoints.outperformed import base_model_remedy, outperformed_step
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
 from coterie.runs.checkpoints.stored_weights import newest_version as newest_run_version
 from coterie.runs.folder.delivery import NOT_REPRODUCED, is_marked
@@ -184,8 +186,18 @@ class Source:
         """Return the model signature that the run has stored."""
         return read_signature(self.path, self.task) if self.is_run else None
 
+    @property
+    def outperformed_step(self) -> str:
+        """The step of the best trained weights if the base model is better, and otherwise ""."""
+        return outperformed_step(self.path / best_file(self.task))
+
     def weights(self, step: str | int = BEST) -> StoredWeights:
-        """Find the weights file of a step."""
+        """Find the weights file of a step. The best ones must not be worse than the base model."""
+        if step == BEST and (worse := self.outperformed_step):
+            raise JobError(
+                f"The base model is better than all weights of {self.path} on held-out data. "
+                + base_model_remedy(worse)
+            )
         if self.is_run:
             return find_weights(self.path, step, self.learner, self.task)
         return StoredWeights(self.path, self.newest_version())

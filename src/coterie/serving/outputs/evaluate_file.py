@@ -97,6 +97,8 @@ def evaluate_file(
             )
         merged = merged_use(trained.source.spec, use)
         return _evaluate_conversations(trained, path, merged, predict if has_agents else None)
+    if "recommend" in use:
+        raise JobError("`evaluate` scores ratings, not top items. Remove `recommend` from --use.")
     require_package("sklearn", "evaluation on a file", "tables")
     model = describe_model(trained, use)
     require_preprocessing(model)

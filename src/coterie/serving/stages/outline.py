@@ -79,6 +79,8 @@ class Outline:
         """Outline a source's model, or raise `JobError` if it cannot be served in stages."""
         if source.is_forecast:
             raise JobError("A forecast cannot be split. Serve it without --stages and --memory.")
+        if "recommend" in (use or {}):
+            raise JobError("A recommender cannot be split. Serve it without --stages and --memory.")
         if not model:
             source.check_delivered()
         module = build_untrained(source, model, NO_MEMORY)

@@ -17,6 +17,7 @@ from coterie.config.column_spec import is_compact
 from coterie.config.table_spec import TableSpec
 from coterie.data.features.column_cells import without_marks
 from coterie.data.features.table_encoding import (
+    columns_beyond_bins,
     encode_labelled,
     known_values,
     labelled_rows,
@@ -32,7 +33,7 @@ from coterie.data.samples.sample_files import reading, warn
 from coterie.data.samples.split_record import Hashes
 from coterie.data.series.history import History
 from coterie.data.series.lags import num_lag_features
-from coterie.data.tables.csv_table import CsvTable
+from coterie.data.tables.csv_table import CsvTable, list_columns
 from coterie.data.tables.records import read_records
 from coterie.errors import JobError
 from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY, TRIVIAL_RMSE
@@ -85,6 +86,16 @@ class EncodedTableTask(Supervised):
 
     # For each column that an encoder reads, its limit and the tokens of each training row.
     text_lengths: Sequence[tuple[int, Sequence[int]]] = ()
+    lost_columns: Sequence[str] = ()  # Their numbers vary, but reach the model as a constant.
+
+    def check_learning(self, model: nn.Module) -> Sequence[str]:
+        """Raise JobError if the job's bins hide a column from the model."""
+        if self.lost_columns:
+            raise JobError(
+                f"All numbers of {list_columns(self.lost_columns)} lie beyond their `bins`, so the "
+                "model cannot tell them apart. Correct `bins` in the job, or set `type: ignored`."
+            )
+        return super().check_learning(model)
 
     @functools.cached_property
     def sample_costs(self) -> tuple[int, ...]:
@@ -196,19 +207,23 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
     """Build the task on the job's own files."""
 
     def read() -> LoadedData:
-        datasets = read_datasets(spec, root)
+        lost = list[str]()
+        datasets = read_datasets(spec, root, lost)
         lengths = _text_lengths(spec, datasets[0].tensors[0])
         digests = {"digest": _digest(datasets[0]), "test_digest": _digest(datasets[1])}
         further = [TRIVIAL_RMSE]
         if spec.classes:
             further = [TRIVIAL_ACCURACY, *class_metrics(datasets[0].tensors[1].numpy())]
-        return LoadedData(datasets, {**digests, "lengths": lengths, "metrics": further})
+        return LoadedData(
+            datasets, {**digests, "lengths": lengths, "metrics": further, "lost": lost}
+        )
 
     data = load_data(f"{spec.train} for {name}", read)
     train, test = data.datasets
     task = table_task(name, spec, root, train, test, data.summary["metrics"])
     vars(task)["examples_digest"] = data.summary["digest"]  # The rows may be on another machine.
     vars(task)["text_lengths"] = data.summary["lengths"]
+    vars(task)["lost_columns"] = data.summary["lost"]
     return task.with_small_test_batches() if spec.pretrained else task
 
 
@@ -218,8 +233,11 @@ def _text_lengths(spec: TableSpec, codes_BW: Tensor) -> list[tuple[int, list[int
     return text_columns_lengths(spec.inputs, codes_BW)
 
 
-def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:
-    """Return the training set and the test set."""
+def read_datasets(
+    spec: TableSpec, root: str, lost: list[str] | None = None
+) -> tuple[TensorDataset, TensorDataset]:
+    """Return the training set and the test set, and add the columns beyond their bins to `lost`."""
+    lost = [] if lost is None else lost
 
     def source(names: str | list[str]) -> DataSource:
         return DataSource.of(names, root).read_as(spec.encoding, spec.skips_sums)
@@ -227,10 +245,12 @@ def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorData
     path = source(spec.train)
     if spec.forecast:
         with reading_history(path, spec) as history:
+            lost += columns_beyond_bins(history.values, spec.inputs)
             return forecast_datasets(history)
     if spec.test is None:
-        return _read_and_split(path, spec, root)
+        return _read_and_split(path, spec, root, lost)
     train, trained = _read_labelled(path, spec, root)
+    lost += columns_beyond_bins(trained.values, spec.inputs)
     test, tested = train, trained
     if spec.test != spec.train:
         test, tested = _read_labelled(source(spec.test), spec, root, is_training=False)
@@ -243,15 +263,18 @@ def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorData
 def reading_history(path: Data, spec: TableSpec) -> Iterator[History]:
     """Yield the series of a forecast, and print the warnings that their use has caused."""
     with reading(path):
-        table = _read_table(path, spec)
+        table = read_table(path, spec)
         values, notes = read_values(table, spec.history_columns)
         yield (history := History(table, values, spec))
     notes += unfamiliar_values(table, values, spec.inputs)
     warn(path, [*table.notes, *notes, *history.notes])
 
 
-def _read_and_split(path: Data, spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:
+def _read_and_split(
+    path: Data, spec: TableSpec, root: str, lost: list[str]
+) -> tuple[TensorDataset, TensorDataset]:
     rows, labelled = _read_labelled(path, spec, root)
+    lost += columns_beyond_bins(labelled.values, spec.inputs)
     with reading(path):
         is_test = torch.from_numpy(labelled.held_out(_split_of(spec, labelled)))
     del labelled  # The cells would add to the peak memory while the rows are copied.
@@ -262,7 +285,7 @@ def _read_labelled(
     path: Data, spec: TableSpec, root: str, is_training: bool = True
 ) -> tuple[TensorDataset, LabelledRows]:
     with reading(path):
-        table = _read_table(path, spec, spec.split_column)
+        table = read_table(path, spec, spec.split_column)
     rows = _encode(path, table, spec, root, is_training, is_new_data=not is_training)
     return rows, _labelled(path, table, rows, spec)
 
@@ -283,7 +306,8 @@ def _split_of(spec: TableSpec, labelled: LabelledRows) -> Split:
     return Split(spec.split, *keys)
 
 
-def _read_table(path: Data, spec: TableSpec, extra: str | None = None) -> CsvTable:
+def read_table(path: Data, spec: TableSpec, extra: str | None = None) -> CsvTable:
+    """Read the inputs, the label and an `extra` column, without their marks for missing values."""
     names = dict.fromkeys([*spec.column_names, spec.label, extra or spec.label])
     table = read_records(path, [*names], known_values(spec.inputs, spec.classes))
     return without_marks(table, spec.missing_marks)
@@ -302,7 +326,7 @@ def read_dataset(
     A federated guest passes `read`, which translates its names and values, and its own `remedy`.
     """
     with reading(path):
-        table = without_marks(read(), spec.missing_marks) if read else _read_table(path, spec)
+        table = without_marks(read(), spec.missing_marks) if read else read_table(path, spec)
     is_new_data = read is not None or not is_training  # The bins were chosen without it.
     return _encode(path, table, spec, root, is_training, is_new_data, remedy)
 
@@ -312,7 +336,7 @@ def read_evaluated(
 ) -> tuple[TensorDataset, Hashes]:
     """Read a labelled file of new data, and return the hashes that identify its rows too."""
     with reading(path):
-        table = _read_table(path, spec)
+        table = read_table(path, spec)
     rows = _encode(path, table, spec, root, False, True, remedy)
     return rows, _labelled(path, table, rows, spec).inputs_S
 
