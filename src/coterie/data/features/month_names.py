@@ -13,6 +13,7 @@ from coterie.errors import JobError
 ENGLISH = "en"
 MIN_PREFIX_CHARS = 3
 MAX_DATE_WORDS = 60  # twelve months and seven weekdays in several forms, and a few other words
+NUM_DECISIVE_NAMES = 8
 _WORD = re.compile(r"([^\s\d.,/:()+\u060c-]+)(\.?)")
 
 
@@ -85,7 +86,12 @@ def find_language(cells: Sequence[str]) -> str | None:
     words = {_folded(word) for cell in cells for word, _ in _WORD.findall(cell)}
     if not 0 < len(words) <= MAX_DATE_WORDS:
         return None
-    readings = {each: _known(words, each) for each in _official_languages()}
+    readings = {}
+    for language in _official_languages():
+        readings[language] = known = _known(words, language)
+        # Loading all languages takes half a second, and no two disagree on this many names.
+        if len(known) == len(words) and len({*known.values()}) >= NUM_DECISIVE_NAMES:
+            return language
     best = max(readings, key=lambda each: len(readings[each]))
     rivals = (each for each in readings.values() if len(each) == len(readings[best]))
     is_clear = any(readings[best].values()) and all(each == readings[best] for each in rivals)

@@ -38,7 +38,7 @@ def check_not_near(table: CsvTable, name: str) -> None:
     """Raise JobError if most cells are amounts or dates, and too many for categories."""
     cells = table.cells(name)
     sample = [cell.strip() for cell in sample_cells(cells)]
-    short = [cell for cell in sample if len(cell) <= MAX_CHARS]
+    short = [cell for cell in sample if len(cell) <= MAX_CHARS and _NUMBER.search(cell)]
     if len(set(sample)) <= FEW_VALUES or 2 * len(short) <= len(sample):
         return
     if 2 * sum(map(_is_near_date, short)) > len(sample):
