@@ -121,6 +121,11 @@ def test_a_workbook_with_decimal_commas_as_text_is_not_misread():
         read_columns(replace(table(["3.237,67", "1.435"]), decimal="."), [column])
 
 
+def test_a_model_of_times_in_utc_converts_other_zones():
+    column = fit([f"{day}T09:00Z" for day in DAYS])
+    assert read(column, ["2025-02-01T11:00+02:00"]) == [parse_date("2025-02-01 09:00")]
+
+
 def test_many_periods_are_dates():
     cells = [f"{2000 + n // 4}Q{n % 4 + 1}" for n in range(80)]
     assert read(fit(cells), ["2001Q2"]) == [parse_date("2001-04-01")]

@@ -94,6 +94,8 @@ def infer_types(
             continue
         if not is_label and (keys := fit_date_format(table, name, date_order)):
             found[name] = of_dates(table, name, keys)
+            if keys["type"] == "date" and found[name].keys.get("utc_offsets_h") == [0]:
+                found[name].keys["utc"] = True  # New times in other zones can then be converted.
             notes += note_serials(table, name, is_date=True)
             continue
         is_code = is_classification if is_label else _has_codes(cells)
