@@ -65,6 +65,9 @@ DATASETS: dict[str, Callable[[int], Any]] = {
         {"text": f"This is the text of sample {n}.", "label": each}
         for n, each in enumerate(labels(label).tolist())
     ],
+    "a million small tensors in a list": lambda label: [
+        *zip(torch.from_numpy(inputs()), labels(label).tolist(), strict=True)
+    ],
     "50,000 listed files": lambda _: [(str(path_of(n)), n % NUM_CLASSES) for n in range(NUM_FILES)],
     "50,000 files with computed names": lambda _: NumberedFiles(),
 }
