@@ -43,8 +43,10 @@ ADDS_CODE = ("archives", "code_backup")
 # If two of these overlap, one has missed what the other has written, so it may have to run again.
 COLLIDES = (
     *("numbered_folder", "first_free_name", "shared_sqlite", "checkpoint_by_copy", "memory_map"),
-    *("checkpoint_by_rename", "replaced_folder", "appended_logs", "rotated_log", "edited_in_place"),
+    *("replaced_folder", "appended_logs", "rotated_log", "edited_in_place"),
 )
+# The second of two runs fails on the folders of the first, also without a pool.
+RUNS_ONCE = ("checkpoint_by_rename",)
 ORDERS = {"alpha-first": TAGS, "omega-first": TAGS[::-1]}
 OWNERS = (*TAGS, *ORDERS)  # of the direct runs
 
@@ -101,7 +103,10 @@ class Study:
         texts = " ".join(" ".join(each["text"] for each in ends.values()).split())
         direct_runs = [self.disk(tag).read() for tag in ends if ends[tag]["is_done"]]
         assert before not in direct_runs, f"{self.habit} has done nothing."
-        sequences = [self.disk(owner).read() for owner in ORDERS if len(direct_runs) > 1]
+        fails_directly = self.habit in RUNS_ONCE and len(ends) > 1
+        sequences = [
+            self.disk(owner).read() for owner in ORDERS if len(direct_runs) > 1 or fails_directly
+        ]
         own = tuple(str(RUNS / job["name"]) for job in self.jobs)
         actual = {p: e for p, e in self.disk("desk").read().items() if not str(p).startswith(own)}
         for entries in (actual, *direct_runs, *sequences):
@@ -109,7 +114,8 @@ class Study:
         if differences := judge(before, direct_runs, sequences, actual):
             return Outcome("wrong", (*differences, texts))
         if len(direct_runs) < len(ends):
-            return Outcome("not done" if "coterie queue accept" in texts else "wrong", (texts,))
+            is_explained = fails_directly or "coterie queue accept" in texts
+            return Outcome("not done" if is_explained else "wrong", (texts,))
         return Outcome("repeated" if "It has run again" in texts else "same", (texts,))
 
 
@@ -171,9 +177,10 @@ def outcomes(request, tmp_path_factory):
 @pytest.mark.parametrize("habit", HABITS)
 def test_a_job_gives_the_direct_files_or_is_not_done(outcomes, habit, column):
     expected = {"same"}
-    if habit in ADDS_CODE and column != "desk_alone":
+    is_twice = column.endswith("twice")
+    if (habit in ADDS_CODE and column != "desk_alone") or (habit in RUNS_ONCE and is_twice):
         expected = {"not done"}
-    elif habit in COLLIDES and column.endswith("twice"):
+    elif habit in COLLIDES and is_twice:
         expected.add("repeated")
     outcome = outcomes[habit, column]
     if outcome.verdict not in expected:

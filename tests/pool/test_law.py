@@ -269,6 +269,20 @@ def test_a_job_that_cannot_be_repaired_holds_up_the_next_one_until_it_is_accepte
 
 
 @pytest.mark.slow
+def test_a_script_that_misses_a_file_in_the_home_folder_does_not_finish_there(site):
+    lines = ["import os, time", "has_stats = os.path.exists(os.path.expanduser('~/stats.txt'))"]
+    lines += ["open('seen.txt', 'a').write(str(has_stats))", "while not has_stats: time.sleep(0.1)"]
+    site.write({"train.py": "\n".join(lines)})
+    (site.desk.home / "stats.txt").touch()
+    site.desk.run("submit", "--input", ".", "run", "train.py")
+    site.join()
+    until(lambda: "looked for ~/stats.txt" in site.queue.get(1).reason)
+    site.desk.run("pause", "--end")
+    assert ended(site, "train") == ("done", "")
+    assert (site.desk.folder / "seen.txt").read_text() == "True"
+
+
+@pytest.mark.slow
 def test_without_the_filter_a_program_leaves_home_only_with_declared_inputs(site):
     site.desk.run("submit", "--name=undeclared", "touch", "a")
     site.desk.run("submit", "--name=declared", "--input", ".", "touch", "b")

@@ -182,6 +182,43 @@ def cancelled(queue):
     return queue.get(1)
 
 
+@pytest.fixture
+def rejected(queue):
+    """A job whose program has succeeded, but whose output the user has edited meanwhile."""
+    Path("history.csv").write_text("old")
+    command("submit run shop.py")
+    queue.update(1, {}, state="running")
+    (home := hosting.home_of(queue.get(1))).create()
+    for name in ("history.csv", "model.txt"):
+        (home.path / home.plan.folder / name).write_text("the job's")
+    Path("history.csv").write_text("mine")
+    home.state.result = (0, "")
+    home.save()
+    job_process._end(queue, queue.get(1), "done")
+    assert "coterie queue accept shop" in command("wait", code=1)
+    assert not Path("model.txt").exists()
+    return queue.get(1)
+
+
+def test_a_rejected_result_is_accepted_once(queue, rejected):
+    command("queue accept shop")
+    assert queue.get(1).state == "done"
+    assert [Path(n).read_text() for n in ("history.csv", "model.txt")] == ["mine", "the job's"]
+    assert "no result that waits" in command("queue accept shop", code=2)
+
+
+def test_a_rejected_job_resumes_without_its_first_attempt(rejected):
+    command("resume shop")
+    state = hosting.home_of(rejected).state
+    assert (state.result, state.is_void) == (None, True)
+    command("cancel shop")
+    assert not Path("model.txt").exists()
+
+
+def test_a_cancelled_job_cannot_be_accepted(cancelled):
+    assert "coterie resume shop" in command("queue accept shop", code=2)
+
+
 def test_a_retry_starts_with_the_files_of_the_first_try(cancelled):
     command("resume shop")
     (home := hosting.home_of(cancelled)).create()

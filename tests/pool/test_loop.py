@@ -39,6 +39,17 @@ def test_an_idle_pool_opens_its_queue_only_after_a_change(make_pool, monkeypatch
     assert states(pool) == {"job": "done"}
 
 
+def test_an_idle_machine_can_wait_for_its_next_run(make_pool):
+    pool = make_pool("own")
+    pool.run(2)
+    (pairing_id,) = {each["pairing_id"] for each in pool.queue.devices()}
+    assert not pool.loop.await_assignment(pairing_id, 0)
+    pool.submit("job", 50)
+    pool.run_until(lambda: pool.trained["job"])
+    assert pool.loop.await_assignment(pairing_id, 0)
+    assert not pool.loop.await_assignment("other", 0)
+
+
 def test_a_failed_job_does_not_stop_the_others(make_pool):
     pool = make_pool("own")
     pool.failing.add("bad")

@@ -64,7 +64,7 @@ class StandInVisit:
         self.setup = setup
         self.users = set()
 
-    def end(self, has_succeeded):
+    def end(self, exit_code):
         self.is_over = True
 
 

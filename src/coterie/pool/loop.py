@@ -59,7 +59,7 @@ class PoolLoop:
         self._jobs = jobs
         self._tell = tell
         self._sweeps = Sweeps(queue)
-        self._lock = threading.Lock()
+        self._lock = threading.Condition()
         self._now_s = 0.0
         self._entries: dict[int, Entry] = {}
         self._rivals: dict[int, list[str]] = {}
@@ -100,6 +100,16 @@ class PoolLoop:
             found = (self._assignment(self._reports[each.name]) for each in machine.devices)
             return [each for each in found if each]
 
+    def await_assignment(self, pairing_id: str, timeout_s: float) -> bool:
+        """Wait until a device of a machine has a run to join, and return whether one has."""
+
+        def has_run() -> bool:
+            reports = (each for each in self._reports.values() if each.pairing_id == pairing_id)
+            return any(map(self._assignment, reports))
+
+        with self._lock:
+            return self._lock.wait_for(has_run, timeout_s)
+
     def tick(self, now_s: float) -> None:
         """Update the jobs, decide, and apply the decision. `now_s` excludes the pool's pauses."""
         entries = self._jobs.refresh()
@@ -121,6 +131,7 @@ class PoolLoop:
             self._stop_jobs(running)
             self._start_jobs(running)
             self._store_devices()
+            self._lock.notify_all()
 
     def forget_revoked(self, read_pairings: Callable[[], Collection[str]]) -> None:
         """Restart the runs whose keys a revoked machine may have, since each start has new keys."""

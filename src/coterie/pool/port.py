@@ -52,6 +52,7 @@ from coterie.transport.pairing.tls import PinnedKeys
 
 DEFAULT_LISTEN = f"*:{INVITING_PORT}"
 BIND_TIMEOUT_S = 2.0  # A pool that has just been killed may still have the port.
+MAX_HELD_RESPONSES = 16  # Each occupies one of the connections that the port accepts.
 OWN_COMMAND = module_command("coterie.launch.lending.own_machine")
 OWN_FOLDER = "machine"
 OWN_LOG = "machine.log"
@@ -83,6 +84,7 @@ class PoolPort:
         tell: Shows a message.
         show_code: Receives the command with which a machine joins, or "" if there is no code.
         yield_above: The share of a GPU's memory above which this machine leaves it to others.
+        await_assignment: Briefly waits until a pairing has work, and returns whether it has.
     """
 
     def __init__(
@@ -93,10 +95,13 @@ class PoolPort:
         tell: Callable[[str], object],
         show_code: Callable[[str], object],
         yield_above: float = YIELD_ABOVE,
+        await_assignment: Callable[[str], bool] = lambda pairing_id: False,
     ) -> None:
         check_share(yield_above)
         self._folder = folder.absolute()
         self._assign = assign
+        self._await_assignment = await_assignment
+        self._holds = threading.Semaphore(MAX_HELD_RESPONSES)
         self._tell = tell
         self._show_code = show_code
         self._yield_above = yield_above
@@ -119,7 +124,7 @@ class PoolPort:
             until_s=until_s,
             store=self._store,
             find_pairing=self._find,
-            grant=self._grant,
+            grant=self._respond,
         )
         self._server.start(inviter, self.endpoint, self._show)
 
@@ -174,6 +179,18 @@ class PoolPort:
         if pairing_id == self._own.id:
             return self._own
         return host.pairing if (host := self.hosts.with_id(pairing_id)) else None
+
+    def _respond(self, pairing: StoredPairing, request: Request) -> Grant:
+        """Hold the response to an idle machine, so that it hears of a job without polling."""
+        grant = self._grant(pairing, request)
+        is_idle = not any(each.run_id or each.held for each in request.devices)
+        if not (is_idle and grant.assignments == [] and self._holds.acquire(blocking=False)):
+            return grant
+        try:
+            has_work = self._await_assignment(pairing.id)
+        finally:
+            self._holds.release()
+        return self._grant(pairing, request) if has_work else grant
 
     def _grant(self, pairing: StoredPairing, request: Request) -> Grant:
         is_own = pairing.id == self._own.id

@@ -27,6 +27,7 @@ from coterie.workspaces.consent import record_pool_variables
 TICK_S = 0.25
 MAX_TICK_S = 2.0  # After a longer one, the pool was asleep or busy, and its machines not silent.
 MAINTAIN_S = 3.0
+HOLD_S = 1.0  # for which the response to an idle machine waits for work
 
 
 def run_pool(
@@ -44,6 +45,9 @@ def run_pool(
     def assign(machine: Machine) -> list[Assignment] | None:
         return loop.assign(machine) if loop else None
 
+    def await_assignment(pairing_id: str) -> bool:
+        return loop.await_assignment(pairing_id, HOLD_S) if loop else False
+
     def show_code(command: str) -> None:
         nonlocal num_codes
         with suppress(CoterieError):
@@ -54,7 +58,9 @@ def run_pool(
 
     with (
         as_only_pool(queue),
-        closing(PoolPort(listen, queue.folder, assign, tell, show_code, yield_above)) as port,
+        closing(
+            PoolPort(listen, queue.folder, assign, tell, show_code, yield_above, await_assignment)
+        ) as port,
         job_process.fork_server() as fork_server,
     ):
         queue.set_fact("endpoint", port.endpoint)

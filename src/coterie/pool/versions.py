@@ -32,7 +32,7 @@ def record_version(queue: Queue) -> None:
 
 def pool_problem(queue: Queue) -> str:
     """Say that the running pool has another version than this process, or return ""."""
-    if not (queue.has_pool() and differs(version := queue.fact("version"))):
+    if not (differs(version := queue.fact("version")) and queue.has_pool()):
         return ""
     return (
         f"The pool runs another release of Coterie ({version}) than {sys.executable} "
@@ -44,6 +44,8 @@ def pool_problem(queue: Queue) -> str:
 def await_restart(queue: Queue) -> None:
     """Give a pool whose own environment has just been upgraded the time to restart."""
     python, version = queue.fact("python") or ("", "")
+    if version == coterie.__version__:  # Looking for a pool takes a tenth of a second.
+        return
     is_alive = queue.has_pool() or time.time() < (queue.fact("restarted_s") or 0) + RESTART_S
     if is_alive and is_own_python(python) and version == queue.fact("version"):
         deadline_s = time.monotonic() + RESTART_S

@@ -66,6 +66,7 @@ class WorkPoller:
         client = GrantClient(self.endpoint, (self.owner.id, self.owner.keys))
         while not self._is_closed:
             self._is_due.clear()
+            asked_s = time.monotonic()
             try:
                 self.grant = client.request(describe(self))
                 self.granted_s = time.monotonic()
@@ -75,7 +76,9 @@ class WorkPoller:
                 if refusal.reason == "unknown":
                     self.grant = None
             wake()
-            self._is_due.wait(POOL_POLL_S if self.pool_id else POLL_S)
+            is_held = self.pool_id and self.responds  # A pool may have waited for work meanwhile.
+            waited_s = time.monotonic() - asked_s if is_held else 0.0
+            self._is_due.wait((POOL_POLL_S if self.pool_id else POLL_S) - waited_s)
         client.close()
 
 
