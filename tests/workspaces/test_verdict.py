@@ -93,6 +93,17 @@ def test_a_script_starts_anew_only_if_a_machine_has_worked_without_what_it_misse
 
 
 @pytest.mark.usefixtures("project")
+@pytest.mark.parametrize(("name", "outcome"), [("data/new.pt", "repeat"), ("best.pt", "done")])
+def test_a_file_that_a_run_has_kept_out_of_linked_data_sends_the_job_home(name, outcome):
+    write(Path(), {"../data/a": "1"})
+    Path("data").symlink_to("../data")
+    job = Started(submit())
+    write(job.home.run / "script-files/set-aside/laptop", {name: "1"})
+    job.end()
+    assert job.outcome == outcome
+
+
+@pytest.mark.usefixtures("project")
 def test_the_differences_that_0_23_has_stored_get_a_verdict():
     job = Started(submit())
     path = job.home.path.with_suffix(".json")

@@ -7,6 +7,7 @@ import shutil
 from contextlib import suppress
 
 from coterie.errors import JobError
+from coterie.runs.folder.written_files import RECORDS_FOLDER, SET_ASIDE
 from coterie.transport.fetch.files import link_or_copy
 from coterie.workspaces import folders, outside, special_files, tree
 from coterie.workspaces.collisions import choose_step, has_same_content
@@ -137,6 +138,11 @@ def _find_differences(
     updated = {*map(home.plan.relative, state.updated)}
     for name in {*state.differences.get("two_versions", {}).get("", ())} - updated:
         home.forget("two_versions", "", name)
+    # A script's run does not let other machines write through the links to large data.
+    for origin in (home.run / RECORDS_FOLDER / SET_ASIDE).glob("*"):
+        names = map(home.plan.name_at, tree.scan(origin))
+        folders_of = {name: (home.path / name).parent for name in names}
+        home.note("set_aside", [n for n, f in folders_of.items() if f.resolve() != f], origin.name)
     home.note_broken_paths(home.changes())
 
 
