@@ -15,6 +15,7 @@ import torch
 import torch.nn.functional as F
 from PIL import Image
 
+from coterie.agents.runtime.raised_error import describe_raised
 from coterie.config.images_spec import ImagesSpec
 from coterie.data.pretrained import model_cache
 from coterie.data.samples import image_cache
@@ -196,6 +197,14 @@ def test_an_unreadable_image_ends_a_run_after_its_steps_are_saved(monkeypatch):
     failed = run("train", "photos", "--set", "batch=2", exit_code=1)
     assert "cannot be read" in " ".join(failed.output.split())
     assert Path("runs/photos/checkpoints/step-2").is_dir()
+
+
+def test_no_other_agent_of_the_machine_takes_over_after_an_unreadable_image():
+    task = task_of()
+    os.rename("photos", "away")
+    with pytest.raises(JobError) as caught:
+        ModelLearner(LearnerSetup(task, torch.optim.SGD)).step([0, 1])
+    assert describe_raised(caught.value).is_certain_elsewhere
 
 
 def test_a_lent_machine_keeps_the_images_of_a_queued_job_in_its_workspace(monkeypatch):

@@ -35,6 +35,8 @@ class AgentRefused(CoterieError):
 def describe_raised(error: Exception) -> CodeRaised:
     """Build the message that describes an exception to the coordinator."""
     is_certain = isinstance(error, ScriptRaised) and error.is_certain_elsewhere
+    # A machine's agents read the same files, so a takeover would only lose the newest steps.
+    is_certain = is_certain or isinstance(error, SampleError)
     raised = _raised_by(error)
     remedy = "then resume" if isinstance(error, UserCodeError | SampleError) else remedy_for(raised)
     if isinstance(error, ScriptRaised) and error.advice:

@@ -6,6 +6,7 @@ Shape suffixes: H is the height, and W the width.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -29,11 +30,16 @@ def value_range(image: Any) -> Range | None:
     values_HW = np.asarray(image)
     if values_HW.dtype.kind == "f":
         values_HW = np.where(np.abs(values_HW) < NO_DATA, values_HW, np.nan)
-    pairs = [(each[1:], each[:-1]) for each in (values_HW, values_HW.T) if len(each) > 1]
-    pairs = pairs or [(values_HW, values_HW)]
-    low = np.fmin.reduce([np.fmin.reduce(np.maximum(*each), axis=None) for each in pairs])
-    high = np.fmax.reduce([np.fmax.reduce(np.minimum(*each), axis=None) for each in pairs])
-    return None if np.isnan(low) else (float(min(low, high)), float(max(low, high)))
+    # Shifting one flat array is several times as fast as slicing its columns.
+    values = values_HW.ravel()
+    shifts = [each for each in (1, values_HW.shape[1]) if each < len(values)] or [0]
+    low = math.inf
+    high = -math.inf
+    for shift in shifts:
+        pair = values[shift:], values[: len(values) - shift]
+        low = min(low, float(np.fmin.reduce(np.maximum(*pair))))  # These ignore NaN.
+        high = max(high, float(np.fmax.reduce(np.minimum(*pair))))
+    return (min(low, high), max(low, high)) if math.isfinite(low) else None
 
 
 def whole_range(ranges: Sequence[Range]) -> Range:

@@ -41,14 +41,20 @@ def join_groups(first_S: NDArray[Any], names: Sequence[str]) -> NDArray[np.int64
     >>> join_groups(find_groups("aabcd"), ["", "x", "x", "", ""])
     array([0, 0, 0, 3, 4])
     """
-    from scipy.sparse import coo_array
-    from scipy.sparse.csgraph import connected_components
+    parents = first_S.tolist()  # Importing the graphs of SciPy would take longer than this search.
 
-    num = len(names)
-    named_S = find_groups(name or number for number, name in enumerate(names))
-    ends = np.tile(np.arange(num), 2), np.concatenate([first_S, named_S])
-    _, part_S = connected_components(coo_array((np.ones(2 * num), ends), (num, num)), False)
-    return find_groups(part_S.tolist())
+    def root(number: int) -> int:
+        while parents[number] != number:
+            parents[number] = parents[parents[number]]
+            number = parents[number]
+        return number
+
+    firsts: dict[str, int] = {}
+    for number, name in enumerate(names):
+        if name:
+            low, high = sorted((root(number), root(firsts.setdefault(name, number))))
+            parents[high] = low
+    return np.array([*map(root, range(len(names)))], np.int64)
 
 
 def are_observations(
