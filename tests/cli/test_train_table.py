@@ -227,6 +227,21 @@ def test_mistakes_are_explained(folder, command, error):
     assert error in coterie(command, 2).stderr
 
 
+def test_a_text_that_is_longer_than_the_training_texts_is_read_to_its_end(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    lines = [
+        f"order {n} has arrived and it is {['good', 'bad'][n % 2]},{'ab'[n % 2]}"
+        for n in range(200)
+    ]
+    Path("a.csv").write_text("\n".join(["text,topic", *lines]))
+    coterie("train a.csv --label topic --epochs 8")
+    start = " ".join(f"w{n}" for n in range(100))
+    Path("new.csv").write_text(f"text\n{start} good\n{start} bad\n")
+    coterie("predict a new.csv --out found.csv")
+    first, second = Path("found.csv").read_text().splitlines()[1:]
+    assert first != second
+
+
 def test_text_cells_reach_a_transform_and_numbers_stay_tensors(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))
     run = make_run(tmp_path / "runs")

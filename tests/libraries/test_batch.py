@@ -1,9 +1,11 @@
 """Batch inference gives what the model's library gives, wherever a row is computed."""
 
+import csv
 import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from urllib.request import Request, urlopen
 
 import numpy as np
 import pytest
@@ -16,6 +18,7 @@ from coterie.serving.loading.open import open_model
 from tests.libraries import reciter
 from tests.libraries.sentence_models import library, modules, save
 from tests.libraries.tiny_models import bert, transformers
+from tests.support.http_server import serving
 from tests.support.llm.post_training import save_model
 
 PROMPTS = ["1", "2 + 3", "4 + 5 + 6", "1"]
@@ -68,6 +71,27 @@ def test_a_sample_depends_on_the_seed_and_its_position(tmp_path, machines):
     rows = coterie.predict(*given, **options, **machines)
     assert rows == coterie.predict(*given, **options) != coterie.predict(*given, **options, seed=1)
     assert rows[0] != rows[3]
+
+
+@pytest.mark.parametrize("num_beams", [1, 2])
+def test_a_csv_file_marks_a_response_that_was_cut_off(tmp_path, num_beams):
+    folder = reciter.save_reciter(tmp_path / "model")
+    path = Path(folder, "generation_config.json")
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"num_beams": num_beams}))
+    out = coterie.predict(folder, write([{"prompt": "A"}]), max_tokens=1, out=tmp_path / "a.csv")
+    assert (
+        next(csv.DictReader(out.read_text("utf-8-sig").splitlines()))["finish_reason"] == "length"
+    )
+
+
+def test_a_served_prediction_marks_a_response_that_was_cut_off(tmp_path):
+    model = open_model(str(reciter.save_reciter(tmp_path / "model")), use={"max_tokens": 1})
+    with serving(model) as (port, _):
+        request = Request(
+            f"http://127.0.0.1:{port}/v1/models/model:predict", b'{"instances": ["A"]}'
+        )
+        with urlopen(request) as response:
+            assert "Sample 0: The response was cut off" in json.load(response)["warnings"][0]
 
 
 def test_responses_follow_a_schema_and_say_why_they_end(tmp_path):

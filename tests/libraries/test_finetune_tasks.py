@@ -105,6 +105,15 @@ def test_what_pairs_lose_is_reported():
         assert note in screen
 
 
+def test_a_label_beyond_the_limit_is_refused_unless_the_user_cuts_it():
+    t5()
+    transformers.AutoTokenizer.from_pretrained("base", model_max_length=512).save_pretrained("base")
+    pd.DataFrame({"en": TEXTS, "de": ["w4 " * 2000, *TEXTS[1:]]}).to_parquet("rows.parquet")
+    given = ["finetune", "base", "rows.parquet", "--label", "de", "--dry-run"]
+    assert "have longer labels: 1." in " ".join(CliRunner().invoke(app, given).output.split())
+    assert CliRunner().invoke(app, [*given, "--max-length=100"]).exit_code == 0
+
+
 def test_a_detector_reproduces_its_score_and_its_boxes():
     yolos()
     scores = train("base coco")

@@ -120,6 +120,7 @@ def test_a_summary_has_the_length_that_its_model_sets(capsys):
     wanted = tokenizer.batch_decode(tokens, skip_special_tokens=True)
     rows = coterie.predict("model", table(source=TEXTS, label=wanted), use={"columns": ["source"]})
     assert [row["output"] for row in rows] == wanted
+    assert [row["finish_reason"] for row in rows] == ["length"] * 3
     assert "and 2 more: The output was cut off at 79 tokens" in capsys.readouterr().err
     assert coterie.evaluate("model", "rows.jsonl", use={"columns": ["source"]})["chrf"] == 100
 
