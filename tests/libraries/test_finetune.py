@@ -8,8 +8,10 @@ from statistics import fmean
 import pytest
 
 from coterie.config.job import load_job
+from coterie.errors import JobError
 from coterie.runs.log.event_log import read
 from coterie.runs.time_account import TimeAccount
+from coterie.serving.loading.source import Source
 from coterie.training.job_setup import setup_from_job
 from tests.support.llm.finetuning import base_model as base_model
 from tests.support.llm.finetuning import finetune
@@ -50,6 +52,15 @@ def test_a_harmful_run_stops_early_and_says_so(placement):
     assert (summary["epochs"], "no better than the base model" in screen) == (2, True)
     before, _ = summary["comparison"]["models"].values()
     assert summary["baseline"][0]["value"] == pytest.approx(before["test_loss"], abs=1e-3)
+
+
+@pytest.mark.slow
+def test_agents_that_train_all_weights_deliver_no_model_that_is_worse_than_its_base():
+    options = "--full --agents=2 --steps=5 --lr=0.02 --set optimizer.with.maximize=true"
+    summary, screen = finetune(*options.split())
+    assert "no better than the base model" in screen
+    with pytest.raises(JobError, match="The base model is better"):
+        Source.find(Path(summary["folder"])).weights()
 
 
 def test_an_adapter_is_compared_without_further_passes_over_the_data(monkeypatch):

@@ -19,7 +19,7 @@ from coterie.config.overrides import with_overrides
 from coterie.data.samples.split_record import SPLIT_FILE, SplitRecord, following
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.launch.display.output import WriteOutput
-from coterie.launch.evaluation.closing import Closing, closing_report
+from coterie.launch.evaluation.closing import Closing, closing_report, withhold_if_worse
 from coterie.launch.jobs import earlier_run
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.jobs.inherited_job import inherited_job
@@ -346,6 +346,7 @@ class Finetuning(ReadyJob):
             lines = _labelled(fields["sample"])
             if self.before.losses and after.losses:
                 closing = Closing(self.before.losses, after.losses, len(after.losses))
+                lines = [*withhold_if_worse(closing, run_folder), *lines]
         more, report = closing_report(self.prepared.spec, self.job.root, run_folder, closing)
         return fields | more, [*lines, *report, ""]
 

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.task_specs import TEST_LOSS
 from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.checkpoints.best_weights import BEST_FILE, comparable_since_s, read_score
+from coterie.runs.checkpoints.outperformed import mark_outperformed, outperformed_step
 from coterie.runs.comparison import Comparison, RecordScores, count_records
 from coterie.runs.folder.find_run import EVENTS_FILE
-from coterie.runs.log.event_log import StoredEvents
+from coterie.runs.log.event_log import WARNING_PREFIX, StoredEvents
+from coterie.runs.verdict import BASE_MODEL_MARGIN
 
 START, RESULT = "the starting point", "the result"
 
@@ -63,6 +67,29 @@ class Closing(NamedTuple):
             is_unclear = named.verdict(START, RESULT) == "unclear"
             conclusion += " Hold out more with --validation." * is_unclear
         return [*self.comparison.table(), conclusion]
+
+
+def withhold_if_worse(closing: Closing, run: Path) -> list[str]:
+    """Mark the best weights if their starting point is better, and return a line that says so.
+
+    Agents that train all weights keep no copy of the initial ones, so their run cannot decide this.
+    """
+    before, after = (each.means()[TEST_LOSS] for each in (closing.before, closing.after))
+    best = read_score(run / BEST_FILE)
+    is_worse = after > before and not math.isclose(after, before, rel_tol=BASE_MODEL_MARGIN)
+    if (
+        not is_worse
+        or best is None
+        or best.metric != TEST_LOSS
+        or outperformed_step(run / BEST_FILE)
+    ):
+        return []
+    mark_outperformed(run / BEST_FILE, is_outperformed=True)
+    return [
+        "",
+        f"{WARNING_PREFIX}The model is no better than the base model: its `{TEST_LOSS}` is "
+        f"{after:.4g}, against {before:.4g}, so the run does not deliver it.",
+    ]
 
 
 def closing_report(
