@@ -194,6 +194,13 @@ def test_a_table_that_agrees_with_the_folders_changes_nothing():
     assert spec_of().classes == [*PETS]
 
 
+def test_folders_of_single_images_do_not_hide_their_table():
+    write(PATIENTS, names=["scan"])
+    write_table("info.csv", [("file", "dx"), *((f"{e}/scan.png", int(e) % 2) for e in PATIENTS)])
+    with pytest.raises(JobError, match="--label"):
+        spec_of()
+
+
 def test_an_image_with_two_labels_is_refused():
     write("all")
     write_table("tags.csv", [("file", "tag"), *((f"{n}.png", t) for n in range(3) for t in PETS)])

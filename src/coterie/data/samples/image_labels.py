@@ -121,7 +121,8 @@ def refuse_other_labels(folder: Path, paths: Sequence[Path], classes: Mapping[Pa
         for name in table.names:
             cells = table.column(name)
             pairs = {(cells[row], label) for row, label in own.items()}
-            if 1 < len(pairs) == len({cell for cell, _ in pairs}) == len(set(own.values())):
+            agrees = len(pairs) == len({cell for cell, _ in pairs}) == len(set(own.values()))
+            if agrees and 1 < len(pairs) < len(own):  # Unique cells match folders of one image.
                 return
             if name != key and 1 < len(set(cells)) <= len(cells) / MIN_IMAGES_PER_CLASS:
                 candidates.append(name)
