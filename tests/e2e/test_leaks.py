@@ -80,6 +80,17 @@ for epoch in me.epochs(2):
         torch.nn.functional.cross_entropy(model(inputs), targets).backward()
         optimizer.step()
 """
+RESUMED = (
+    SHARED_BATCHES.replace("me.epochs(2)", "me.epochs(3)")
+    + """\
+    with open("log.txt", "a") as log:
+        log.write(str(epoch))
+    torch.save(model.state_dict(), "last.pt")
+    if os.path.exists("patients.csv"):
+        with open("errors.csv", "w") as errors:
+            errors.write(open("patients.csv").read())
+"""
+).replace("\ndata =", '\nos.path.exists("last.pt") and print("finds a checkpoint")\ndata =')
 DECLARED = "--secret", "TOKEN", "--input", "samples.bin"
 USE_ALL = "--set", "agents.use_all=true"
 BOTH = "--invite", "--agents", 1, "--wait", 1, *USE_ALL
@@ -151,6 +162,17 @@ def test_shared_batches(tmp_path, words):
     with watched_hosts(tmp_path) as (owner, laptop):
         (owner.folder / "train.py").write_text(SHARED_BATCHES)
         run_together(owner, laptop, "run", "--invite", "--agents", 0, *words)
+
+
+def test_a_resumed_script_brings_only_the_files_that_it_reads(tmp_path):
+    with watched_hosts(tmp_path) as (owner, laptop):
+        (owner.folder / "train.py").write_text(RESUMED)
+        owner.run("run", "--agents", 1, "--set", "until.steps=12", "train.py")
+        assert (owner.folder / "errors.csv").exists()
+        words = "--resume", "--invite", "--agents", 0, "--set", "until.steps=99", "train.py"
+        assert "finds a checkpoint" not in run_together(owner, laptop, "run", *words)
+        assert (owner.folder / "log.txt").read_text().startswith("01")
+        assert (laptop.folder / "log.txt").exists()
 
 
 def test_a_job(tmp_path):

@@ -170,6 +170,7 @@ def test_shards_follow_a_folder_that_rank_0_renames_or_deletes_after_a_barrier(m
     for fetches in (False, True):
         for sync in m.syncs.values():
             sync.pass_barrier(fetches)
+    m.read_all()
     m.run(first, "os.rename('tmp', 'step-2'); shutil.rmtree('step-1')")
     m.exchange()
     for folder in (m.desk, m.laptop, m.top / "pi"):
