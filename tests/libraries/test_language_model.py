@@ -24,6 +24,7 @@ from coterie.llm.training import loss
 from coterie.llm.training.attention import enable_packing, is_packed
 from coterie.llm.training.packing import count_labels
 from coterie.tasks.fine_tuning import LanguageModel
+from coterie.tasks.sharing.receiver import is_remote
 from coterie.training.learner import LearnerSetup, ModelLearner
 from tests.libraries import tiny_models
 from tests.libraries.tiny_models import IGNORED, NUM_TOKENS, SGD, transformers
@@ -35,7 +36,8 @@ from tests.support.llm.language_task import (
     tiny,
 )
 from tests.support.llm.language_task import root as root
-from tests.support.shared_data import assert_same_training
+from tests.support.shared_data import assert_same_training, moved, receiving
+from tests.support.shared_data import build as build_learner
 
 UNPACKED = ("lfm2", "bloom")  # One has convolutions over tokens, the other its own attention.
 
@@ -230,5 +232,8 @@ def test_an_agent_without_the_file_trains_alike(root: Path) -> None:
     keys = {"optimizer": "torch.optim:AdamW", "batch": 8, "until": {"steps": 1}}
     job = Job(name="t", task=spec(model=str(root / "base")), root=str(root), **keys)
     assert assert_same_training(job, root / "pi") == []
+    (root / "pi/chats.jsonl").write_text((root / "chats.jsonl").read_text())
+    with receiving(job):
+        assert not is_remote(build_learner(moved(job, root / "pi")).task)
     (root / "pi/chats.jsonl").write_text((root / "chats.jsonl").read_text().replace("w7", "w8"))
     assert "chats.jsonl on pi differs" in assert_same_training(job, root / "pi")[0]
