@@ -140,8 +140,8 @@ def test_a_rank_does_not_read_its_machines_own_outdated_copy(tmp_path):
 
 def test_without_sharing_data_only_the_state_of_training_can_be_read(run):
     run.hub.shares_data = False
-    model = torch.nn.Linear(3, 5)
     with run.rank("desk"), mark_saved_state(run.watchers["desk"]):
+        model = torch.nn.Linear(3, 5)
         os.mkdir("out")
         torch.save({"model": model.state_dict(), "epoch": 1}, "out/partial")
         os.rename("out/partial", "out/last.pt")

@@ -5,7 +5,6 @@ Any other file of a script may hold data.
 
 from __future__ import annotations
 
-import gc
 import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
@@ -16,6 +15,10 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
+from torch.nn.modules.module import (
+    register_module_buffer_registration_hook,
+    register_module_parameter_registration_hook,
+)
 
 from coterie.machine.dependencies.import_hooks import after_import
 from coterie.machine.dependencies.patching import patched
@@ -42,6 +45,9 @@ MAX_CUDA_GENERATOR_BYTES = 16
 def mark_saved_state(watcher: WriteWatcher) -> ExitStack:
     """Mark the records of the files that hold only state, until the result is closed."""
     stack = ExitStack()
+    shapes = WeightShapes()
+    stack.enter_context(register_module_parameter_registration_hook(shapes.add))
+    stack.enter_context(register_module_buffer_registration_hook(shapes.add))
 
     def save_state(save: Any, /, *args: Any, **options: Any) -> Any:
         with watcher.saving_state():
@@ -49,7 +55,7 @@ def mark_saved_state(watcher: WriteWatcher) -> ExitStack:
 
     def save_object(save: Any, /, *args: Any, **options: Any) -> Any:
         value, file, *_ = *args, *options.values(), None, None
-        with watcher.saving_state(file) if is_training_state(value) else nullcontext():
+        with watcher.saving_state(file) if shapes.is_state(value) else nullcontext():
             return save(*args, **options)
 
     for names, replacement in ((SAVERS, save_state), (GENERAL_SAVERS, save_object)):
@@ -67,26 +73,33 @@ def _patch(
         stack.enter_context(patched(owner, attribute, replacement))
 
 
-def is_training_state(value: object) -> bool:
-    """Return whether a value has weights, and no array whose shape is not that of any weights.
+class WeightShapes:
+    """The shapes of all parameters and buffers that modules have registered."""
 
-    >>> model = nn.Linear(71, 73)
-    >>> is_training_state({"model": model.state_dict(), "rng": torch.get_rng_state(), "epoch": 3})
-    True
-    >>> is_training_state([model.state_dict(), torch.ones(79, 71)]), is_training_state(["Ann"])
-    (False, False)
-    """
-    arrays = [each for each in _arrays(value, set()) if each.shape and not _is_generator(each)]
-    if not arrays:
-        return False
-    modules = [each for each in gc.get_objects() if issubclass(type(each), nn.Module)]
-    shapes = {
-        tuple(tensor.shape)
-        for module in modules
-        for tensor in (*module.parameters(recurse=False), *module.buffers(recurse=False))
-        if not nn.parameter.is_lazy(tensor)
-    }
-    return all(tuple(each.shape) in shapes for each in arrays)
+    def __init__(self) -> None:
+        self._shapes: set[tuple[int, ...]] = set()
+        self._lazy: list[torch.Tensor] = []  # Their shapes are known after the first call.
+
+    def add(self, module: nn.Module, name: str, tensor: torch.Tensor | None) -> None:
+        """Note a tensor that a module registers."""
+        if tensor is not None and nn.parameter.is_lazy(tensor):
+            self._lazy.append(tensor)
+        elif tensor is not None:
+            self._shapes.add(tuple(tensor.shape))
+
+    def is_state(self, value: object) -> bool:
+        """Return whether a value has weights, and no array with another shape.
+
+        >>> shapes, weight = WeightShapes(), torch.ones(3, 2)
+        >>> shapes.add(nn.Module(), "weight", weight)
+        >>> shapes.is_state({"model": {"weight": weight}, "rng": torch.get_rng_state(), "epoch": 3})
+        True
+        >>> shapes.is_state([weight, torch.ones(79, 2)]), shapes.is_state(["Ann"])
+        (False, False)
+        """
+        arrays = [each for each in _arrays(value, set()) if each.shape and not _is_generator(each)]
+        late = {tuple(each.shape) for each in self._lazy if not nn.parameter.is_lazy(each)}
+        return bool(arrays) and {tuple(each.shape) for each in arrays} <= self._shapes | late
 
 
 def _arrays(value: object, seen: set[int]) -> Iterator[torch.Tensor | np.ndarray[Any, Any]]:
