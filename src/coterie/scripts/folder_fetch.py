@@ -159,7 +159,7 @@ class FolderFetch:
         for target in {offers[name].target for name in wanted if name in offers} - {""}:
             below = (name for name in self._fetchable() if is_within(name, target))
             wanted = {**dict.fromkeys(below), **wanted}
-        served = self._request(KnownVersions(versions={}, wanted=wanted)) if wanted else []
+        served = self._request(KnownVersions(versions={}, wanted={**wanted})) if wanted else []
         failed = self._receive(shared.in_order([*(e for e in served if e.has_content), *changes]))
         for name in wanted.keys() - {each.name for each in served}:  # It has been deleted.
             offers.pop(name, None)
