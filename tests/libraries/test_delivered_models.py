@@ -90,7 +90,8 @@ def chats():
     )
     # Published weights have 16 bits, which is also what --bits keeps of the embeddings.
     transformers.LlamaForCausalLM(config).bfloat16().float().save_pretrained("base")
-    write(Path(), *({"messages": chat(f"{n}?", "Yup")} for n in range(8)))
+    # A run delivers its weights only if they also help with the held-out responses.
+    write(Path(), *({"messages": chat(f"{n}?", ("Yup", "z" * 9)[n % 2])} for n in range(8)))
     held = [chat("9?", "Nope"), chat("你好", "很好🙂", "再见", "好"), chat("Go on.", "z" * 200)]
     write(Path(), *({"messages": each} for each in held), name="held.jsonl")
     return Chats("held.jsonl", tokenizer, MAX_LENGTH)
