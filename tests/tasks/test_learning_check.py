@@ -1,5 +1,6 @@
 """Every way to start training asks a task's questions once, before the first step."""
 
+import json
 from functools import partial
 
 import pytest
@@ -30,8 +31,8 @@ def test_a_line_of_the_check_is_shown_once(start, monkeypatch, tmp_path):
     task = task_that(monkeypatch, lambda self, model: ["Missing targets are masked."])
     result = STARTS[start](task, runs=tmp_path, show=lambda event: None)
     assert result.exit_code == 0
-    log = (result.folder / "events.jsonl").read_text()
-    assert log.count("Missing targets are masked.") == 1
+    lines = (result.folder / "events.jsonl").read_text().splitlines()
+    assert [json.loads(each)["kind"] for each in lines if "are masked." in each] == ["note"]
 
 
 @pytest.mark.parametrize("start", STARTS)

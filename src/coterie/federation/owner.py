@@ -92,7 +92,7 @@ class OwnerAgent:
         self.task = task
         self.trainer = LocalTrainer(job, task, optimizer)
         # A blank sample may stand in for the owner's data. Guests check their own.
-        self._check_lines = check_learning(task, self.trainer.model) if _names_data(job) else []
+        self.check_lines = check_learning(task, self.trainer.model) if _names_data(job) else []
         is_pinned = isinstance(job.task, LanguageModelSpec)
         self.pins = {} if is_pinned else pin_model(task, self.trainer.model)
         self._base_warnings: list[str] = []
@@ -176,7 +176,6 @@ class OwnerAgent:
         """Return warnings about the base model and privacy, before any budget is spent."""
         job = self.job
         texts = [
-            *self._check_lines,
             *self._base_warnings,
             guest_noise_warning(job, self.layout.size),
         ]

@@ -149,6 +149,8 @@ class FederatedRun:
             reasons=["Guests keep their data, and send updates."],
         )
         run.log(decision)
+        for text in self._owner.check_lines:
+            run.log(events.Note(text=text))
         for text in filter(None, [warning, *self._owner.warnings(), *self._link.warnings()]):
             run.warn(text)
         self._link.admit(self._rounds.roster)

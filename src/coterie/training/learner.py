@@ -825,7 +825,7 @@ class Remarks:
         self._learner = learner
         self._timed_agent = timed_agent  # the agent's name, if its waits for input are real
         self._reported: set[str] = set()
-        self._check_lines = learner.check_learning()
+        self.check_lines = learner.check_learning()  # These are shown as notes.
         chooses_precision = is_language_model(learner.task)
         self._precision_warning = "" if chooses_precision else slow_dtype_warning(learner.model)
 
@@ -833,7 +833,7 @@ class Remarks:
         """Return the warnings that have appeared since the last call."""
         task = self._learner.task
         collector = self._learner.collector
-        texts = [*self._check_lines]
+        texts = [*self.check_lines]
         if isinstance(task, RemarkingTask):
             texts += task.remarks(self._learner.model)
         if collector is not None:

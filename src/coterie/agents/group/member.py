@@ -483,7 +483,8 @@ class GroupMember:
     def send_remarks(self) -> effects.EffectGenerator[None]:
         """Report new warnings about the data."""
         for text in self.remarks.new_remarks():
-            yield effects.SendMessage(DataWarning(text=text))
+            is_note = text in self.remarks.check_lines
+            yield effects.SendMessage(DataWarning(text=text, is_note=is_note))
 
     def send_best_weights(self) -> effects.EffectGenerator[None]:
         """Send the best weights that this agent has held back, if there are any."""

@@ -305,18 +305,18 @@ class Outbox:
         """Add an event for the run's log."""
         self.events.append((event.kind, event.fields()))
 
-    def warn_once(self, text: str) -> None:
-        """Log a warning, unless it was logged before."""
+    def warn_once(self, text: str, is_note: bool = False) -> None:
+        """Log a warning or a note, unless it was logged before."""
         if text not in self._logged_warnings:
             self._logged_warnings.add(text)
-            self.log(RunWarning(text=text))
+            self.log(events.Note(text=text) if is_note else RunWarning(text=text))
 
     def log_problem(self, message: messages.Rejection | messages.DataWarning) -> None:
         """Log a rejected contribution, or a data warning unless it was logged before."""
         if isinstance(message, messages.Rejection):
             self.log(Offence(member=message.member, reason=message.reason))
         else:
-            self.warn_once(message.text)
+            self.warn_once(message.text, message.is_note)
 
     def clear(self) -> None:
         """Empty the outbox after the engine has carried it out."""

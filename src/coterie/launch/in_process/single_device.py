@@ -239,7 +239,10 @@ class SingleDeviceRun:
 
     def _log_data_warnings(self) -> None:
         for text in self._data_warnings.new_remarks():
-            self.run.warn(text)
+            if text in self._data_warnings.check_lines:
+                self.run.log(events.Note(text=text))
+            else:
+                self.run.warn(text)
 
     def _check_rollout(self) -> None:
         """Abort a rollout that keeps the run from stopping."""

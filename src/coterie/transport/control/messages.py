@@ -491,6 +491,7 @@ class DataWarning(WireMessage):
     kind: Literal["data-warning"] = "data-warning"
     text: str
     is_for_summary: bool = False  # of a script with shared batches
+    is_note: bool = False  # whether the task has already solved the problem
 
 
 class Goodbye(WireMessage):
