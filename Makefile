@@ -5,7 +5,8 @@
 #   ci      every check that a change must pass
 # noxfile.py has the other test suites, which CONTRIBUTING.md describes.
 
-PYTHON ?= $(shell sh .ci/choose-python || echo python3)
+# Ray and ONNX Runtime have no wheels for a later Python.
+PYTHON ?= python$(shell cat .python-version)
 VENV ?= .venv
 BIN := $(VENV)/bin
 NOX := $(BIN)/python -m nox
@@ -88,7 +89,7 @@ clean:
 # A pinned setuptools is installed first, so that the environment can be refreshed offline.
 # compileall uses all cores, unlike pip. It may fail on files of torch that need a newer Python.
 $(READY): pyproject.toml constraints.txt
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Coterie needs Python 3.11 or newer, not %d.%d. Choose one with PYTHON=." % sys.version_info[:2])'
+	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "Coterie needs Python 3.14 or newer, not %d.%d. Choose one with PYTHON=." % sys.version_info[:2])'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet -c constraints.txt setuptools
 	$(BIN)/python -m pip install --quiet -c constraints.txt --no-build-isolation --no-compile -e ".[dev]"

@@ -34,7 +34,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints*.txt
       - run: python -m pip install -c constraints.txt -c constraints-libraries.txt -e ".[demo,llm,serve]" pytest hypothesis

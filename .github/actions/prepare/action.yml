@@ -6,7 +6,7 @@ runs:
   steps:
     - uses: actions/setup-python@v6
       with:
-        python-version: "3.11"
+        python-version-file: .python-version
     # PyTorch's default build includes CUDA, and would fill the runner's disk.
     - shell: bash
       run: |
