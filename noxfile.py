@@ -109,12 +109,8 @@ def trackers(session: nox.Session) -> None:
 def clients(session: nox.Session) -> None:
     """Client libraries. CLIENTS_SERVE="MODEL [OPTIONS]" replaces the tiny model with a real one."""
     extend_base(session)
-    pins = Path(session.create_tmp(), "constraints.txt")
-    lines = Path("constraints.txt").read_text("utf-8").splitlines(keepends=True)
-    kept = [line for line in lines if not line.startswith("chardet==")]
-    pins.write_text("".join([*kept, "chardet==6.0.0.post1\n"]), "utf-8")  # for lm-eval
     session.install(
-        *("-c", str(pins), "-c", "constraints-libraries.txt", "-c", "constraints-clients.txt"),
+        *(*PINS, "-c", "constraints-clients.txt"),
         *("-e", ".[llm]", "anthropic", "langchain", "langchain-openai", "lm-eval[api]"),
         *("openai-agents", "pydantic-ai-slim[openai]"),
     )

@@ -175,7 +175,7 @@ def doing(pid: int) -> str:
     """Classify a process as computing, reading or waiting, by its current system call."""
     try:
         call = Path(f"/proc/{pid}/syscall").read_text().split()[0]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return "unknown"
     if call == "running":
         return "computing"

@@ -39,7 +39,7 @@ def problem_of(status: int, retry_after: str | None, body: bytes, y_D: np.ndarra
             return None if is_right else "A request got a wrong prediction."
         if content["error"] and (status == 502 or (status == 503 and retry_after)):
             return None
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         pass
     return f"A request got status {status} with {body[:300]!r}."
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, TypeVar
+from typing import Any
 
 import yaml
 
@@ -24,7 +24,6 @@ STEP_S = {GAINING_BATCH: 0.8, 1: 0.1}
 NUM_EPOCHS = 2
 POLL_S = 0.1
 Event = dict[str, Any]
-Found = TypeVar("Found")
 
 
 def on_one_core(host: str, line: str) -> str:
@@ -103,7 +102,7 @@ def cluster(keep: Path | None = None) -> Iterator[Cluster]:
                 shutil.copytree(name, keep, symlinks=True, ignore=ignored)
 
 
-def wait_for(find: Callable[[], Found | None], limit_s: float, what: str) -> Found:
+def wait_for[Found](find: Callable[[], Found | None], limit_s: float, what: str) -> Found:
     deadline_s = time.monotonic() + limit_s
     while not (found := find()):
         if time.monotonic() > deadline_s:

@@ -56,7 +56,7 @@ def converse(respond: Callable[[list[Row]], str], problem: str, calculate: Any) 
     try:
         [call] = json.loads(first.removeprefix("<tool_call>").removesuffix("</tool_call>"))
         result = calculate(**call["arguments"])
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return [first]
     calls = [{"type": "function", "function": call}]
     messages += [{"role": "assistant", "content": "", "tool_calls": calls}]

@@ -199,7 +199,7 @@ class Race:
         return crossing(line, 1e-6 - self.accuracies[0] - self.gain)
 
 
-def race_coterie(events: Generator[Row, None, None], args: argparse.Namespace) -> dict[str, Any]:
+def race_coterie(events: Generator[Row], args: argparse.Namespace) -> dict[str, Any]:
     """Follow the events of a run, and end it once the race is over."""
     race, log = Race(args), []
     with closing(events):

@@ -19,7 +19,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from benchmarks.testbed import leftovers
 from benchmarks.testbed.figures import SECONDS, TOLERANCE, Figure, check
@@ -40,7 +40,6 @@ from benchmarks.testbed.shares import GroupShare, Share, group_parents, make_sha
 from coterie.machine.limits.throttle import can_throttle
 
 Target = int | IO[Any] | None
-SomeBed = TypeVar("SomeBed", bound="Bed")
 QUEUE_S = 0.2
 
 
@@ -243,7 +242,9 @@ def check_names(hosts: Sequence[Host]) -> None:
 
 
 @contextmanager
-def running(create: Callable[[str, bool], SomeBed], shaped: bool) -> Iterator[SomeBed]:
+def running[SomeBed: Bed](
+    create: Callable[[str, bool], SomeBed], shaped: bool
+) -> Iterator[SomeBed]:
     """Reserve a slot, build the testbed that `create` returns for it, and remove it afterwards."""
     sweep()
     slot, name = claim(shaped)

@@ -66,7 +66,7 @@ class Commands:
 
     def train(
         self, job: Mapping[str, Any], agents: Sequence[str], *options: object
-    ) -> Generator[Row, None, None]:
+    ) -> Generator[Row]:
         """Train on agents that join, or else on one device, and yield the events as they occur."""
         run = self.folder / job["name"]
         placement: dict[str, Any] = {"agents": 1}

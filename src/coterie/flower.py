@@ -133,7 +133,7 @@ def _errors_kept_here() -> Iterator[None]:
     """Log errors locally. Flower would send their text, which may quote a record, to the server."""
     try:
         yield
-    except (ModelMismatch, BudgetSpent):
+    except ModelMismatch, BudgetSpent:
         raise
     except Exception:
         logging.getLogger(__name__).exception("the job failed")

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from itertools import accumulate, groupby, pairwise
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from coterie.errors import CheckpointError, JobError
 
@@ -25,7 +25,6 @@ ABSORB_RATIO = 10  # a share this large takes one more sample in about the same 
 MAX_CHUNKS = 256  # of an epoch; checkpoints with an anchor epoch depend on this number
 Span = tuple[int, int]  # positions start..stop, stop excluded
 PoolKey = tuple[int, str]  # the index of a part of an epoch, and an owner in it
-K = TypeVar("K", str, int, PoolKey)
 
 
 @lru_cache(maxsize=4)  # a returned lease keeps two epochs open at once
@@ -170,7 +169,7 @@ def intersect_sorted(spans: Sequence[Span], ordered: Sequence[Span]) -> tuple[Sp
     return tuple(common)
 
 
-def apportion(total: int, weights: Mapping[K, int]) -> dict[K, int]:
+def apportion[K: (str, int, PoolKey)](total: int, weights: Mapping[K, int]) -> dict[K, int]:
     """Divide `total` in proportion to integer weights by largest remainder (Hamilton 1792).
 
     >>> apportion(10, {"a": 4, "b": 2, "c": 1})
@@ -419,7 +418,7 @@ def _spans_by_part(spans: Sequence[Span], parts: Sequence[EpochPart]) -> list[tu
     return [clip_spans(spans, start, stop) for start, stop in pairwise(starts)]
 
 
-def _take_proportionally(
+def _take_proportionally[K: (str, int, PoolKey)](
     pools: Mapping[K, tuple[Span, ...]], num: int
 ) -> tuple[dict[K, tuple[Span, ...]], dict[K, tuple[Span, ...]]]:
     """Split off `num` positions from the pools, in proportion to their sizes."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import re
 import sys
 import sysconfig
@@ -88,11 +87,7 @@ def where_thread_stands(thread_id: int) -> str:
 
 def frames_of_thread(thread_id: int) -> list[FrameType]:
     """Return a thread's frames from the innermost outwards, or none if it has ended."""
-    was_collecting = gc.isenabled()
-    gc.disable()  # Before Python 3.11.9, a collection during the next call can deadlock.
     frame = sys._current_frames().get(thread_id)
-    if was_collecting:
-        gc.enable()
     return [each for each, _ in traceback.walk_stack(frame)] if frame else []
 
 

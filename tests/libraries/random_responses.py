@@ -73,7 +73,7 @@ class Leaf(BaseModel):
 
 class Branch(BaseModel):
     kind: Literal["branch"] = "branch"
-    children: list[Annotated["Leaf | Branch", Field(discriminator="kind")]] = Field(max_length=1)
+    children: list[Annotated[Leaf | Branch, Field(discriminator="kind")]] = Field(max_length=1)
 
 
 class Everything(BaseModel):

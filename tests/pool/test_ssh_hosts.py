@@ -87,7 +87,7 @@ def test_a_machine_that_cannot_be_added_is_explained(tmp_path):
         assert "No pool is running" in refusal("laptop")
         desk.start_pool()
         assert "Permission denied" in refusal("other@laptop")
-        assert "no Python 3.11" in refusal("laptop", "--python", "~/missing")
+        assert "no Python 3.14" in refusal("laptop", "--python", "~/missing")
         laptop.hide("/mnt/wheels")
         assert "can install packages" in refusal("laptop")
         assert not [*laptop.home.glob(".local/share/coterie/*")]

@@ -38,7 +38,7 @@ def accepting(name):
     for kind, check in CHECKS.items():
         try:
             check(name)
-        except (ValueError, CoterieError):
+        except ValueError, CoterieError:
             continue
         found.add(kind)
     return found

@@ -157,7 +157,7 @@ def test_a_32_bit_program_that_uses_files_is_named(tmp_path, call, is_named):
         program = str(tmp_path / "old")
         subprocess.run(["gcc", "-m32", "-nostdlib", "-static", "-o", program, source], check=True)
         subprocess.run([program], check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("This machine cannot build or run a program for 32-bit x86.")
     run(job := Started(submit()), program)
     told = job.end()

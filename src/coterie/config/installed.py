@@ -183,7 +183,7 @@ def _imported_packages(job: Job) -> Iterator[tuple[str, str]]:
     for file, text in read_sources(job).items():
         try:
             body = ast.parse(text).body
-        except (SyntaxError, ValueError):  # reported with its line when it is imported
+        except SyntaxError, ValueError:  # reported with its line when it is imported
             continue
         for package in dict.fromkeys(name for node in body for name in _imported(node)):
             folders = (Path(job.root), Path(job.root, file).parent)

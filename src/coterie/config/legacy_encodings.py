@@ -65,7 +65,7 @@ def standard_name(name: str) -> str:
     """
     try:
         "a".encode(name)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise ValueError(
             f"{name!r:.40} is not an encoding. Name one such as gb18030, big5, shift_jis, euc-kr "
             "or cp1251."
@@ -201,5 +201,5 @@ def decoded(content: bytes, encoding: str) -> str:
     """Return the text, or nothing if the content is not valid in this encoding."""
     try:
         return content.decode(encoding)
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         return ""

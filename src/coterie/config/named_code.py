@@ -78,7 +78,7 @@ def _parse(path: Path, module: str) -> ast.Module | None:
         if "null bytes" in str(error):
             return None  # another encoding
         raise JobError(import_failure_text(module, error)) from None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

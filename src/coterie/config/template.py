@@ -226,7 +226,7 @@ def names_in_module(folder: Path, module: str) -> set[str] | None:
         if file.is_file():
             try:
                 body = ast.parse(file.read_bytes()).body
-            except (SyntaxError, ValueError):  # Training will report the error.
+            except SyntaxError, ValueError:  # Training will report the error.
                 return {"model", "train_set", "test_set"}
             return {name for node in body for name in _bound_names(node)}
     return None

@@ -9,7 +9,6 @@ from __future__ import annotations
 import codecs
 import re
 from collections.abc import Callable, Collection
-from typing import TypeVar
 
 from coterie.config.legacy_encodings import (
     MULTI_BYTE,
@@ -22,7 +21,6 @@ from coterie.config.legacy_encodings import (
 from coterie.config.legacy_encodings import WINDOWS as WINDOWS
 from coterie.errors import JobError
 
-T = TypeVar("T")
 CHUNK_BYTES = 1 << 20
 MAX_CANDIDATES = 4
 CONTEXT_BYTES = 30
@@ -118,7 +116,7 @@ def _overrules_unicode(content: bytes, encoding: str) -> bool:
     return bool(re.search(rb"[\xc4-\xdf]", content) and decoded(content, encoding))
 
 
-def parse_legacy_text(content: bytes, parse: Callable[[str], T]) -> T:
+def parse_legacy_text[T](content: bytes, parse: Callable[[str], T]) -> T:
     """Parse a file that may also be in the Windows encoding, in which Excel saves CSV.
 
     A wrong guess must not change the result, so `parse` may accept only numbers and known names.
@@ -153,7 +151,7 @@ def _decode_unicode(content: bytes, name: str) -> str | None:
     return text
 
 
-def parse_text(
+def parse_text[T](
     content: bytes, name: str, parse: Callable[[str], T], remedy: str = SAVE_AS_UTF8
 ) -> T:
     """Parse a file in any encoding, but raise JobError if the result depends on the encoding.
@@ -185,7 +183,7 @@ def parse_text(
     raise JobError(f"{problem}, but probably in {', or in '.join(readings)}. {remedy}")
 
 
-def _outcome(parse: Callable[[str], T], text: str) -> T | str:
+def _outcome[T](parse: Callable[[str], T], text: str) -> T | str:
     """Return the result of parsing, or the message of its error."""
     try:
         return parse(text)

@@ -165,7 +165,7 @@ def _imports(text: str, path: PurePosixPath) -> list[str]:
     """Return the modules that a file may import. A name imported from a package may be one."""
     try:
         nodes = list(ast.walk(ast.parse(text)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return []  # written for another Python version
     package = path.parent.parts
     found: list[str] = []

@@ -6,7 +6,7 @@ import difflib
 import math
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
@@ -17,10 +17,9 @@ _MAPPING = "a mapping"
 _PLAIN_TYPES = {"model_type": _MAPPING, "dict_type": _MAPPING, "invalid-json-value": "plain values"}
 
 
-T = TypeVar("T", bound=BaseModel)
-
-
-def validate(model: type[T], data: Mapping[str, Any], source: str, subject: str, remedy: str) -> T:
+def validate[T: BaseModel](
+    model: type[T], data: Mapping[str, Any], source: str, subject: str, remedy: str
+) -> T:
     """Return `data` as an instance of `model`, or raise a JobError that starts with `source`."""
     try:
         return model.model_validate(data)
@@ -98,7 +97,7 @@ def _key_path(problem: ErrorDetails, data: object) -> tuple[int | str, ...]:
     for key in problem["loc"]:
         try:
             data = data[key]  # type: ignore[index]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             continue
         path.append(key)
     return (*path, problem["loc"][-1]) if problem["type"] == "missing" else tuple(path)

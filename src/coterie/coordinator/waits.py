@@ -38,7 +38,7 @@ class Wait:
         return f"{text} ({note})" if (note := self.get_note()) else text
 
 
-Steps = Generator[Wait, None, None]
+Steps = Generator[Wait]
 
 
 class WaitMonitor:

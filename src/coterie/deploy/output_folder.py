@@ -65,7 +65,7 @@ def _write(folder: Path, files: Files) -> None:
 def _unchanged_files(folder: Path) -> set[str]:
     try:
         record = dict(json.loads((folder / RECORD_FILE).read_bytes()))
-    except (FileNotFoundError, TypeError, ValueError):
+    except FileNotFoundError, TypeError, ValueError:
         return set()
     inside = [name for name in record if folder.resolve() in (folder / name).resolve().parents]
     return {n for n in inside if (folder / n).is_file() and _digest(folder / n) == record[n]}

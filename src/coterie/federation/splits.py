@@ -263,7 +263,7 @@ def subset(dataset: Any, indices: Sequence[int]) -> MapStyle:
 def _classes_of(dataset: MapStyle) -> np.ndarray[Any, Any]:
     try:
         return np.array([int(dataset[index][1]) for index in range(len(dataset))])
-    except (TypeError, ValueError, LookupError, RuntimeError):
+    except TypeError, ValueError, LookupError, RuntimeError:
         raise JobError(
             "`simulation.dirichlet` needs samples of the form (input, class). Remove it, or "
             "split the data yourself with `simulation.data`."

@@ -164,7 +164,7 @@ def contribution_bytes(strategy: str, layout: Event) -> int | None:
     shapes = layout.get("shapes") or ()
     try:
         return parse(strategy).num_bytes(Layout(tuple(names), tuple(map(tuple, shapes))))
-    except (StrategyError, ValueError, TypeError):
+    except StrategyError, ValueError, TypeError:
         return None  # There is no plan yet, or the strategy is from another release.
 
 

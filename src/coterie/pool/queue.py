@@ -210,7 +210,8 @@ class Queue:
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             if not self.path.exists():
                 self.path.touch(mode=0o600)  # It holds the invitation code.
-            with closing(sqlite3.connect(self.path, BUSY_TIMEOUT_S)) as connection, connection:
+            connection = sqlite3.connect(self.path, timeout=BUSY_TIMEOUT_S)
+            with closing(connection), connection:
                 connection.row_factory = sqlite3.Row
                 (version,) = connection.execute("PRAGMA user_version").fetchone()
                 if version > VERSION:

@@ -83,5 +83,5 @@ def _version_in(python: str, period: float) -> str:
 
     try:
         return str(distributions(probe(python).path)["coterie"].version)
-    except (JobError, KeyError):  # Starting the job reports the cause.
+    except JobError, KeyError:  # Starting the job reports the cause.
         return ""

@@ -73,7 +73,7 @@ def _has_keras_names(weights: Path) -> bool:
     try:
         with safe_open(weights, framework="np") as file:
             names = file.keys()
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         return False
     return bool(names) and all("-" in name and "." not in name for name in names)
 

@@ -60,7 +60,7 @@ class AsyncEngine:
 
     async def generate(
         self, requests: Mapping[int, Request], on_accepted: Callable[[], object] | None = None
-    ) -> AsyncGenerator[tuple[int, Output], None]:
+    ) -> AsyncGenerator[tuple[int, Output]]:
         """Yield each output with the key of its request. Closing the generator cancels them all.
 
         Raises:

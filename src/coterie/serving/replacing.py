@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from operator import attrgetter
 from threading import Event, Thread
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from coterie.errors import quoted
 from coterie.machine.doubling_delay import DoublingDelay
@@ -27,11 +27,8 @@ class Versioned(Protocol):
         """The training step of the weights."""
 
 
-Model = TypeVar("Model", bound=Versioned)
-
-
 @dataclass(frozen=True)
-class NewerModels(Generic[Model]):
+class NewerModels[Model: Versioned]:
     """Finds and opens newer versions of a model."""
 
     newest_version: Callable[[], str]  # must be cheap, and returns "" if there is none

@@ -70,7 +70,7 @@ class PartialPasses:
                 self._tuple_length = length
                 try:
                     received = self._run(forward, _Pass(hidden, range(0), stop_before=1))
-                except (AttributeError, IndexError, RuntimeError, TypeError, ValueError):
+                except AttributeError, IndexError, RuntimeError, TypeError, ValueError:
                     continue
                 if _is_same(received, hidden):
                     return

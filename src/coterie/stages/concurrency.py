@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Generic, Self, TypeVar
-
-Result = TypeVar("Result")
+from typing import Any, Self
 
 
-async def run_all(calls: Iterable[Awaitable[Result]]) -> list[Result]:
+async def run_all[Result](calls: Iterable[Awaitable[Result]]) -> list[Result]:
     """Run calls concurrently. If one fails, cancel the others and raise its exception."""
     tasks = [asyncio.ensure_future(call) for call in calls]
     try:
@@ -19,7 +17,7 @@ async def run_all(calls: Iterable[Awaitable[Result]]) -> list[Result]:
         await cancel(tasks)
 
 
-class Window(Generic[Result]):
+class Window[Result]:
     """Keeps calls in flight up to a number of bytes, and passes their results on in order.
 
     Leaving the context waits for the remaining calls, or cancels them after an error.

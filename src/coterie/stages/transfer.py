@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from coterie.data.pretrained import model_cache
 from coterie.data.pretrained.download_lock import download_lock
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from coterie.stages.worker import StageContext
 
 Files = Mapping[str, Sequence[ByteRange]]
-Result = TypeVar("Result")
 
 
 async def send_files(
@@ -94,7 +93,7 @@ def _download(context: StageContext, listing: WeightsListing, folder: Path) -> N
     ).run(listing.files)
 
 
-async def in_background(function: Callable[[], Result]) -> Result:
+async def in_background[Result](function: Callable[[], Result]) -> Result:
     """Run a function in a thread. Unlike with `asyncio.to_thread`, Ctrl-C does not wait for it."""
     result = Future[Result]()
     result.set_running_or_notify_cancel()

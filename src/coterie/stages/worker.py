@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from queue import PriorityQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -38,7 +38,6 @@ from coterie.tracebacks import where_thread_stands
 
 _LOGGER = logging.getLogger("coterie.stages")
 
-Method = TypeVar("Method", bound=Callable[..., Message | Awaitable[Message | None] | None])
 MIN_SILENCE_S = 300.0  # A command may wait for a slow disk or a stalled download.
 MIN_LOOP_SILENCE_S = 30.0
 
@@ -61,13 +60,17 @@ Services = Mapping[str, Callable[[StageContext], object]]
 Parts = tuple[Sequence[Any], Sequence[Any]]  # the frames of a request, and of any previous output
 
 
-def command(method: Method) -> Method:
+def command[Method: Callable[..., Message | Awaitable[Message | None] | None]](
+    method: Method,
+) -> Method:
     """Allow the coordinator to call this method of a service."""
     vars(method)["is_command"] = True
     return method
 
 
-def side_command(method: Method) -> Method:
+def side_command[Method: Callable[..., Message | Awaitable[Message | None] | None]](
+    method: Method,
+) -> Method:
     """Declare a command that runs in another thread, so that it waits for no computation."""
     vars(method)["skips_queue"] = True
     return command(method)

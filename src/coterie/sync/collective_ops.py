@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -51,6 +51,6 @@ class SendRecv:
     vector_N: Tensor
 
 
-CollectiveOp: TypeAlias = AllReduce | AllGather | AllToAll | SendRecv
+type CollectiveOp = AllReduce | AllGather | AllToAll | SendRecv
 T = TypeVar("T")
 Collective = Generator[CollectiveOp, Any, T]

@@ -78,7 +78,7 @@ def decode_sketch(text: str) -> list[TensorSketch]:
     """
     try:
         rows = list(_ROW.iter_unpack(base64.b64decode(text)))
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         return []
     is_valid = all(math.isfinite(sum(row)) and min(row[:4]) >= 0 for row in rows)
     return [TensorSketch._make((*row[:4], row[4:])) for row in rows] if is_valid else []

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast
 
 from coterie.errors import StrategyError
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from coterie.types import Layout, StepContext
 
 ExchangeSide = Literal["before", "after", "either"]
-Memory: TypeAlias = "Tensor | tuple[Memory, ...] | None"  # transforms have no other state
+type Memory = Tensor | tuple[Memory, ...] | None  # transforms have no other state
 
 TINY = 2.0**-126  # smallest normal float32: dividing by it keeps a vector of zeros at zero
 LOCAL_STEPS_COST, COST_PER_DOUBLING = 0.15, 0.02  # priors; see Every.progress_cost

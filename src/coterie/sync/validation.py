@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from coterie.errors import StrategyError
 from coterie.sync.async_server import Push
@@ -26,7 +26,6 @@ from coterie.sync.transforms import (
 )
 
 Transforms = tuple[Transform, ...]
-P = TypeVar("P", bound=Transform)
 
 
 class Conflict(NamedTuple):
@@ -288,5 +287,5 @@ def _noise_conflicts(transforms: Transforms, exchange: Exchange) -> Iterator[Con
     yield Conflict(len(noise_indices) > 1, "Noise can be added only once", "Keep one Noise(...)")
 
 
-def _find(transforms: Transforms, kind: type[P]) -> P | None:
+def _find[P: Transform](transforms: Transforms, kind: type[P]) -> P | None:
     return next((transform for transform in transforms if isinstance(transform, kind)), None)

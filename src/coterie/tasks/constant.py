@@ -38,7 +38,7 @@ def constants(example: Tensor, targets: Tensor, loss: Callable[..., Tensor]) -> 
         loss_of(link(zero))
         try:
             loss_of(link(zero - 1))
-        except (RuntimeError, ValueError):  # The loss accepts only probabilities.
+        except RuntimeError, ValueError:  # The loss accepts only probabilities.
             link = torch.sigmoid
         if (best := _minimum(zero, lambda raw: loss_of(link(raw)))) is None:
             return  # Only the range of the model's outputs bounds the loss.

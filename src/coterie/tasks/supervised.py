@@ -488,7 +488,7 @@ def _as_meter(metric: Metric) -> Meter:
 def _to_float(name: str, value: Any) -> float:
     try:
         return float(value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise UserCodeError(
             f"The metric {name} must return one number, but returned an object of type "
             f"{type(value).__name__}. Return a float or a one-element tensor."

@@ -67,7 +67,7 @@ class Checksums:
         return checksums
 
 
-def checksums_by_key(tensors: Mapping[_Key, Tensor]) -> dict[_Key, bytes]:
+def checksums_by_key[Key](tensors: Mapping[_Key, Tensor]) -> dict[_Key, bytes]:
     """Return a checksum of the shape and the values of each tensor, which reveals any change."""
     pairs = zip(tensors.items(), Checksums([*tensors.values()]).read(), strict=True)
     return {key: f"{each.shape}".encode() + checksum for (key, each), checksum in pairs}

@@ -524,7 +524,7 @@ class ModelLearner:
         with self.random_state:
             try:
                 loss = self._compute_gradient(next(self._batches(indices)))
-            except (NoLoss, StopIteration):
+            except NoLoss, StopIteration:
                 loss = 0.0
                 self.batch_weight = 0.0
         self._add_stated_weight()

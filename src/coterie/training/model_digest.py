@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections import deque
 from collections.abc import Iterator, Mapping
+from functools import partial
 from inspect import isclass, ismodule, isroutine
 from numbers import Number
 
@@ -76,7 +77,8 @@ def _parts(value: object) -> list[object]:
         return [*dict.values(value)]
     if isinstance(value, list | tuple | set | frozenset | deque):
         return [*value]
-    if isinstance(value, Tensor) or isclass(value) or ismodule(value) or isroutine(value):
+    is_function = isroutine(value) and not isinstance(value, partial)
+    if isinstance(value, Tensor) or isclass(value) or ismodule(value) or is_function:
         return []
     attributes: Mapping[str, object] = getattr(value, "__dict__", {})
     parts = [attributes[name] for name in sorted(attributes.keys() - IGNORED_ATTRIBUTES)]

@@ -56,7 +56,7 @@ def ignores_closure(kind: type[Optimizer]) -> bool:
     if code is None or code.co_flags & inspect.CO_VARARGS:
         return False
     operands = (instruction.argval for instruction in dis.get_instructions(code))
-    # Since Python 3.13, one instruction can load two variables.
+    # One instruction can load two variables.
     names = [name for each in operands for name in (each if isinstance(each, tuple) else [each])]
     return code.co_argcount < 2 or code.co_varnames[1] not in names
 

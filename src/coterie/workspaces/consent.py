@@ -35,7 +35,7 @@ class Consent(BaseModel, frozen=True):
             earlier = Consent.model_validate_json(_remembered_path().read_bytes())
         except FileNotFoundError:
             return self
-        except (OSError, ValidationError):
+        except OSError, ValidationError:
             raise JobError(f"Cannot read {_remembered_path()}. Delete it.") from None
         lists = earlier.model_dump().items()
         return self.model_copy(update={key: [*each, *getattr(self, key)] for key, each in lists})

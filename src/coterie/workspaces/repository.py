@@ -39,7 +39,7 @@ def ignored_files(project: str, names: Iterable[str]) -> set[str]:
     ]
     try:
         output = subprocess.check_output(command, cwd=path_of(project), stderr=subprocess.DEVNULL)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return set()
     ignored = [f"{project}/{each.rstrip('/')}" for each in os.fsdecode(output).split("\0")[:-1]]
     return {name for name in names if is_within(name, ignored)}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.timed_state import StepQueue, TakenStep
@@ -13,7 +13,6 @@ from coterie.errors import Aborted, NonFiniteError
 from coterie.training.user_loop import LoopEnded
 from coterie.transport.control.timed_messages import EndRound, KeepChunks, QueuedLease
 
-T = TypeVar("T")
 # A lease that follows the end of a round may belong to an epoch that the round lacks.
 TAKE_LEASES = effects.TakeMessages(QueuedLease, before=EndRound)
 
@@ -33,7 +32,7 @@ def next_order(member: GroupMember) -> EffectGenerator[Any]:
             return order
 
 
-def beside_steps(member: GroupMember, work: EffectGenerator[T]) -> EffectGenerator[T]:
+def beside_steps[T](member: GroupMember, work: EffectGenerator[T]) -> EffectGenerator[T]:
     """Run some work with peers in the background, train meanwhile, and return its result.
 
     `work` must not touch anything that a step changes. If this function raises an error, `work` may

@@ -76,7 +76,7 @@ class LinkProber:
         peer = order.peer
         try:
             link = probe_link(self._echo) if peer == SERVER else self._measure(peer, order.contact)
-        except (Aborted, OSError):
+        except Aborted, OSError:
             return LinkMeasurements(peer=peer, links=())
         return LinkMeasurements(peer=peer, links=((peer, link.round_trip_s / 2, link.bytes_per_s),))
 

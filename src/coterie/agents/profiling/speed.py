@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from statistics import fmean, median
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -43,8 +42,6 @@ OVERHEAD_FACTOR = 1.5  # measured: process memory over that of samples, for kern
 MAX_MEMORY_FRACTION = 0.8  # of free memory, for trying steps
 CHECK_WIDTH, NUM_CHECK_PRODUCTS = 512, 20  # about 0.1 s on one core
 SMALL_WIDTH = 256  # whose products fit beside any model
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -456,7 +453,7 @@ def _checked_step(
     saved.setdefault(len(indices), sum(sizes.values()))
 
 
-def _timed(run: Callable[[], T], size: int) -> effects.EffectGenerator[tuple[T, float]]:
+def _timed[T](run: Callable[[], T], size: int) -> effects.EffectGenerator[tuple[T, float]]:
     """Run a computation on `size` samples, and return its value and its seconds."""
     began_s = yield effects.Now()
     value = yield effects.Compute(run, (size,))

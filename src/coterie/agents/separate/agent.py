@@ -556,7 +556,9 @@ class SeparateAgent:
         slot.note_scores(metrics, best)
 
 
-def _user_computation(description: str, run: Callable[[], T], *batch_sizes: int) -> effects.Compute:
+def _user_computation[T](
+    description: str, run: Callable[[], T], *batch_sizes: int
+) -> effects.Compute:
     """Wrap a call of the user's code, so that its exceptions become UserCodeError."""
 
     def guarded() -> T:

@@ -18,7 +18,6 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -39,11 +38,9 @@ from coterie.transport.control.messages import AffinityReport
 SCOUT_STEPS = 20
 SCOUT_PACE = 10  # of its steps for each step of its learner, so that the agent stays responsive
 
-Scout = TypeVar("Scout", bound=TaskStudent)
-
 
 @dataclass
-class BaseScoutProbe(AffinityProbe, Generic[Scout]):
+class BaseScoutProbe[Scout: TaskStudent](AffinityProbe):
     """Publishes a scout in place of the learner. Without a scout, it reports no affinities."""
 
     make_scout: Callable[[], Scout] | None = None

@@ -168,7 +168,7 @@ def topic_of(data: bytes) -> tuple[str, str] | None:
     try:
         metadata = json.loads(Header.read(data).metadata["lesson"])
         return str(metadata["teacher"]), str(metadata["currency"])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return None
 
 

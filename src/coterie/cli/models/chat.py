@@ -160,7 +160,7 @@ def _messages(conversation: Conversation, is_interactive: bool) -> Iterator[str]
     while True:
         try:
             line = input("\n> " if is_interactive else "").removeprefix("\ufeff").strip()
-        except (EOFError, KeyboardInterrupt):
+        except EOFError, KeyboardInterrupt:
             return
         except UnicodeDecodeError as error:
             raise JobError(f"The input is not valid {error.encoding}. Convert it.") from None

@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, fields, replace
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -58,7 +58,6 @@ REFUSED_OPTIONS = {
     *("--ship", "--wait", "--device", "--ray-address", "--guests"),
 }
 MISPLACED_OPTIONS = {"--priority", "--after", "--sweep", "--time-limit"}
-Options = TypeVar("Options")
 
 
 @dataclass(frozen=True)
@@ -437,7 +436,7 @@ def _parse(context: typer.Context, words: Sequence[str]) -> dict[str, Any]:
     return given
 
 
-def _options(kind: type[Options], given: Mapping[str, Any]) -> Options:
+def _options[Options](kind: type[Options], given: Mapping[str, Any]) -> Options:
     return kind(**{each.name: given[each.name] for each in fields(kind)})  # type: ignore[arg-type]
 
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie.config.best_metric import CHECK
 from coterie.config.job import Job
@@ -39,8 +39,6 @@ from coterie.transport.control.messages import (
     StateChunk,
     TaskCapabilities,
 )
-
-T = TypeVar("T")
 
 
 class SeparateRun(BaseRun):
@@ -431,7 +429,7 @@ class LearnerState:
         }
 
 
-def files_of(learner: str, files: Mapping[str, T]) -> dict[str, T]:
+def files_of[T](learner: str, files: Mapping[str, T]) -> dict[str, T]:
     """Return the files that belong to one learner's state.
 
     >>> files_of("greek", {"greek/model": b"", "greek-2/model": b""})

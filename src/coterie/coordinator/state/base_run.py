@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import islice
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from coterie.config.job import Job
 from coterie.config.user_code import digests
@@ -236,10 +236,7 @@ class BaseRun:
         """Receive the methods of `FolderHub`, which only real ranks call between their attempts."""
 
 
-RunT = TypeVar("RunT", bound=BaseRun)
-
-
-class BaseCoordinator(ABC, Generic[RunT]):
+class BaseCoordinator[RunT: BaseRun](ABC):
     """What all coordinators do about lost agents, invalid messages and requests to stop."""
 
     run: RunT
@@ -258,6 +255,7 @@ class BaseCoordinator(ABC, Generic[RunT]):
 
     def restore_agreements(self, past_events: Iterable[Mapping[str, Any]]) -> None:
         """Adopt what the agents of a script with shared batches have agreed on before a restart."""
+        return  # Other kinds of runs have no agreements.
 
     def reject(self, name: str, reason: str, now_s: float) -> None:
         """Continue without an agent that has sent an invalid message."""

@@ -48,7 +48,7 @@ def _transposed(text: str) -> list[str]:
     """Return the records of an object that holds a column in each field, as pandas writes it."""
     try:
         fields = json.loads(text, object_pairs_hook=_without_repeats)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return []
     if not (fields and isinstance(fields, dict)):
         return []
@@ -69,7 +69,7 @@ def is_json(text: str) -> bool:
     """Check whether a text is one valid JSON value."""
     try:
         json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

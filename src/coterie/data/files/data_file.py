@@ -83,7 +83,7 @@ class DataFile:
             return self.path.is_file() and not any("\0" in t or t[-1:] == "\x1a" for t in texts)
         return False
 
-    def lines(self) -> Generator[str, None, None]:
+    def lines(self) -> Generator[str]:
         """Yield the lines with their ends. A file in UTF-8 is not held in memory.
 
         An invalid byte becomes a surrogate, and a line beyond the limit becomes `TOO_LONG`.

@@ -216,7 +216,7 @@ def _arrays(file: DataFile) -> Iterator[Any]:
         size = _rows_per_piece(file, num_rows := len(np.load(file.path, "r")))
         for start in range(0, num_rows, size):  # A lasting map would keep its pages in memory.
             yield np.array(np.load(file.path, "r")[start : start + size])
-    except (ValueError, TypeError, LookupError, EOFError):
+    except ValueError, TypeError, LookupError, EOFError:
         raise Indivisible from None
 
 

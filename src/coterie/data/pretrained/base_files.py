@@ -12,7 +12,7 @@ import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
@@ -26,7 +26,6 @@ from coterie.data.pretrained.task_model import locate_pretrained
 from coterie.errors import JobError
 from coterie.machine.files.atomic_file import atomic_write
 
-Spec = TypeVar("Spec")
 GENERATION_FILE = "generation_config.json"
 
 
@@ -66,7 +65,7 @@ def _folder_to_copy(spec: object, root: str) -> Path | None:
     return folder if folder.is_dir() else None
 
 
-def with_stored_base(spec: Spec, run: Path) -> Spec:
+def with_stored_base[Spec](spec: Spec, run: Path) -> Spec:
     """Return a task whose `pretrained` names the run's copy, which has no weights of its own."""
     if not (isinstance(spec, PretrainedSpec) and spec.pretrained):
         return spec

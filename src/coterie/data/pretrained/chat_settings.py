@@ -46,7 +46,7 @@ def _read(source: str, revision: str | None, file: str) -> dict[str, Any] | None
         return None
     try:
         return {**json.loads(path.read_bytes())}
-    except (OSError, TypeError, ValueError):
+    except OSError, TypeError, ValueError:
         raise JobError(f"{path} cannot be read as a JSON object. Restore the file.") from None
 
 

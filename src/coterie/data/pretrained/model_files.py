@@ -144,7 +144,7 @@ def names_own_code(folder: Path) -> bool:
     """Return whether a model's configuration refers to Python code."""
     try:
         return any("auto_map" in json.loads(p.read_bytes()) for p in folder.glob("*config.json"))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return True
 
 
@@ -218,7 +218,7 @@ def download_snapshot(name: str, revision: str | None, with_weights: bool) -> Pa
 
         utils.disable_progress_bars()  # The output of a coordinator is shown as an error.
         return _download(name, revision, with_weights)
-    except (ImportError, JobError):
+    except ImportError, JobError:
         return cached_snapshot(name, revision)
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.hub.failures import DownloadError
@@ -27,7 +26,6 @@ from coterie.data.pretrained.model_files import (
 from coterie.data.pretrained.received_models import received_model
 from coterie.errors import JobError
 
-Result = TypeVar("Result")
 _SETTINGS = {CONFIG_FILE, ADAPTER_FILE, "generation_config.json"}
 _WEIGHTS = {SINGLE_FILE, INDEX_FILE, ADAPTER_WEIGHTS_FILE}
 
@@ -64,7 +62,7 @@ def _is_for_tokenizer(file: str) -> bool:
     return file in _SETTINGS or bool(COMPANION_FILES.fullmatch(file))
 
 
-def load_patiently(load: Callable[[], Result], source: str | Path) -> Result:
+def load_patiently[Result](load: Callable[[], Result], source: str | Path) -> Result:
     """Call a loader of transformers, which may still ask the Hub, and explain its failure."""
     with pretrained_errors(source):
         return load() if os.path.exists(source) else patiently(load, str(source))

@@ -81,7 +81,7 @@ def read_origin(folder: Path) -> tuple[str, str | None]:
     """Return the name and revision of which a folder is a copy. The name is "" for any other."""
     try:
         name, revision = json.loads((folder / ORIGIN_FILE).read_bytes())
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return "", None
     return name, revision
 

@@ -131,7 +131,7 @@ class WeightsCache:
         """Return the stored list of the model's tensors, or None."""
         try:
             return dict(json.loads((self.folder / "tensors.json").read_bytes()))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return None
 
     def write_listing(self, listing: Mapping[str, Any]) -> None:

@@ -76,7 +76,7 @@ def decode_audio(raw: bytes | Path | str, rate_hz: int) -> Recording:
                 _Player(file, part, timeline, faults).play()
         except JobError:
             raise
-        except (av.FFmpegError, ValueError):
+        except av.FFmpegError, ValueError:
             faults.stops_s.append(timeline.end_s)
     if not timeline.has_sound or not len(samples := timeline.samples()):
         is_damaged = faults.stops_s or faults.damage_s
@@ -243,7 +243,7 @@ class _Player:
                         self._inspect(packet)
                         yield packet
                 return
-            except (av.FFmpegError, IndexError):  # PyAV cannot index a track that begins late.
+            except av.FFmpegError, IndexError:  # PyAV cannot index a track that begins late.
                 self._faults.damage_s.append(self._timeline.end_s)
         self._faults.stops_s.append(self._timeline.end_s)
 

@@ -40,7 +40,7 @@ def image_cache_limit_bytes() -> int:
         return 0
     try:
         return parse_size(chosen) if chosen else DEFAULT_LIMIT_BYTES
-    except (ValueError, JobError):
+    except ValueError, JobError:
         raise JobError(
             f"{LIMIT_VARIABLE} is {chosen!r:.40}, which is not a size of at least 1MB. Set it to "
             "a size such as 50GB, or to `off`."

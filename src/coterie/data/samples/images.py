@@ -117,7 +117,7 @@ def count_pixels(data: bytes) -> int:
             return math.prod(Image.open(io.BytesIO(data), formats=COMMON_FORMATS).size)
     except Image.DecompressionBombError as error:
         raise JobError(f"The image is too large. Scale it down. {error}") from None
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         raise JobError(
             f"The data is not an image in one of the formats {', '.join(COMMON_FORMATS)}. Convert "
             "it to PNG or JPEG."

@@ -362,7 +362,7 @@ def _has_frames(path: Path) -> bool:
     try:
         with Image.open(path) as image:
             return bool(getattr(image, "is_animated", False))
-    except (OSError, ValueError, Image.DecompressionBombError):  # decoding reports the cause
+    except OSError, ValueError, Image.DecompressionBombError:  # decoding reports the cause
         return False
 
 

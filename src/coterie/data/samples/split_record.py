@@ -59,7 +59,7 @@ class SplitRecord:
             return cls(arrays["trained"], arrays["held"], float(arrays["fraction"][0]))
         except FileNotFoundError:
             return None
-        except (OSError, SafetensorError, LookupError):
+        except OSError, SafetensorError, LookupError:
             raise JobError(
                 f"{path} cannot be read, so the samples that were trained on are unknown. Restore "
                 "the file, or delete it if the data has never changed."

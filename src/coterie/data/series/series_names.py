@@ -31,7 +31,7 @@ def merge_names(
         cells = columns[name].replaced(str.strip)
         names_V, codes_R = cells.distinct
         groups = defaultdict[str, list[int]](list)
-        for code in np.argsort(-np.bincount(codes_R), kind="stable"):
+        for code in np.argsort(-np.bincount(codes_R), kind="stable").tolist():
             groups[_plain(names_V[code])].append(code)
         usual = dict[str, str]()
         examples = dict[str, str]()

@@ -38,7 +38,8 @@ def on_calendar(times_s: NDArray[Any]) -> NDArray[Any]:
     for steps_s in () if is_fixed_day else (ends_s, starts_s + usual_s):
         fits = abs(distinct_s - steps_s) <= MAX_CLOSED_S
         if fits.mean() >= MIN_MONTHLY_SHARE:
-            return np.where(np.isnan(times_s), np.nan, np.where(fits, steps_s, distinct_s)[places])
+            moved_s = np.where(fits, steps_s, distinct_s)[places]
+            return np.asarray(np.where(np.isnan(times_s), np.nan, moved_s))
     return times_s
 
 

@@ -122,7 +122,8 @@ class _Body:
         totals, verdicts = csv_table.find_totals(rows, lines_S.data, labelled, texts, classes)
         rows, lines_S = _without_rows(rows, [*totals]), np.delete(lines_S, [*totals])
         is_like_S = compute.equal(as_arrow(rows.columns[0]), self._header.cells[0]).to_numpy()
-        repeated = [lines_S[n] for n in np.flatnonzero(is_like_S) if rows[n] == self._header.cells]
+        candidates = np.flatnonzero(is_like_S).tolist()
+        repeated = [int(lines_S[n]) for n in candidates if rows[n] == self._header.cells]
         notes = note_lines(csv_table.SKIPPED_AS_EMPTY, skipped) + csv_table.note_joined(joined)
         notes += verdicts + note_lines(csv_table.REPEATED_HEADER, repeated)
         return CsvTable(names, rows, lines_S.data, tuple(notes), self._separator)

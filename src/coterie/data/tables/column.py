@@ -62,7 +62,8 @@ class Column:
     def map(self, function: Callable[[str], Any], dtype: DTypeLike) -> NDArray[Any]:
         """Return a function's result for each row, calling it once for each distinct cell."""
         values_V, codes_S = self.distinct
-        return np.array([function(value) for value in values_V], dtype)[codes_S]
+        results_S: NDArray[Any] = np.array([function(value) for value in values_V], dtype)[codes_S]
+        return results_S
 
     def contains(self, pattern: str) -> NDArray[np.bool_]:
         """Return whether each cell has a match of a pattern that Python and Arrow read alike."""

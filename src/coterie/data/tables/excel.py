@@ -42,7 +42,7 @@ def sheet_as_csv(content: bytes, name: str) -> str:
     try:
         with warnings.catch_warnings(action="ignore"):  # They concern styles and extensions.
             rows = _read_sheet(content, name)
-    except (JobError, MemoryError):
+    except JobError, MemoryError:
         raise
     except Exception as error:  # openpyxl has no exception of its own for damaged content.
         raise JobError(

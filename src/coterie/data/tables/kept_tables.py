@@ -79,7 +79,7 @@ def kept_table(data: Data, names: Sequence[str], known: Collection[str]) -> CsvT
             return None
         columns = [_load_column(folder / str(own_names.index(name))) for name in names]
         by_file = {name: np.load(folder / f"lines-{place}.npy").data for place, name in files}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     lines = by_file.get("") or FileLines(by_file)
     notes = tuple(index.pop("notes"))

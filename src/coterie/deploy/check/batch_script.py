@@ -60,7 +60,7 @@ def check_batch_script(script: Path, nodes: Path | None) -> Iterator[str]:
 def _read_text(path: Path) -> str:
     try:
         return decode_text(path.read_bytes())
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         raise JobError(f"{path} cannot be read as text. Check the path.") from None
 
 

@@ -28,7 +28,7 @@ def read_nodes(path: Path) -> list[Node]:
     """Read the nodes that kubectl has listed, or raise `JobError`."""
     try:
         nodes = [_node(each) for each in read_manifests(path)[0] if each.kind == "Node"]
-    except (AttributeError, JobError, KeyError, TypeError, ValueError):
+    except AttributeError, JobError, KeyError, TypeError, ValueError:
         nodes = []
     if not nodes:
         raise JobError(

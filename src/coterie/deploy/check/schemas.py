@@ -104,7 +104,7 @@ def broken_rules(_: Any, rules: list[Fields], value: Any, __: Any) -> Iterator[V
             continue
         try:
             holds = _program(text).evaluate({"self": celpy.adapter.json_to_cel(value)})
-        except (celpy.evaluation.CELEvalError, celpy.celparser.CELParseError, ValueError):
+        except celpy.evaluation.CELEvalError, celpy.celparser.CELParseError, ValueError:
             yield UndecidedRule(
                 f"The rule {text} could not be evaluated here. The cluster will check it."
             )
@@ -205,7 +205,7 @@ class Schemas:
 def _read_definition(definition: Manifest) -> dict[tuple[str, str], Fields]:
     try:
         return defined_schemas(definition)
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         text = "The versions lack names or schemas. Export the definition from a cluster."
         raise JobError(str(definition.problem("spec.versions", text))) from None
 

@@ -62,7 +62,7 @@ class SourcePipes:
             with self._writing:
                 self._open[number := next(self._numbers)] = response
                 write_message(self._requests, number, body)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return b""
         return response.result()
 

@@ -108,7 +108,7 @@ def reach_cluster(address: str) -> str:
     require_package("ray", "--engine ray")
     try:
         address = find_cluster(Engine(kind="ray", address=address).address, os.environ)
-    except (JobError, ValueError):
+    except JobError, ValueError:
         address = LOCAL
     if address == LOCAL:
         raise JobError(

@@ -176,7 +176,7 @@ class NodeAgent:
             process = psutil.Process(int(pid))
             is_same = process.create_time() == float(began_s)
             return process.pid if is_same and AdoptedProcess(process.pid).poll() is None else 0
-        except (OSError, ValueError, psutil.Error):
+        except OSError, ValueError, psutil.Error:
             return 0
 
     def _remove_files(self) -> None:

@@ -85,7 +85,7 @@ def probe_result(
 def _probe(model: Any, prepared: FinetuningJob, root: str) -> Probe:
     try:
         losses = example_losses(model, prepared.held_out, job_vision(prepared.spec, root))
-    except (CoterieError, RuntimeError):  # Training does not depend on them.
+    except CoterieError, RuntimeError:  # Training does not depend on them.
         losses = None
     is_finite = losses and all(map(math.isfinite, losses.means().values()))
     return Probe(_respond(model, prepared), losses if is_finite else None)

@@ -209,5 +209,5 @@ def _succeeds(pairing: StoredPairing) -> bool:
             stdout=nothing,
             timeout=COMMAND_TIMEOUT_S,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return True  # In doubt, the owner keeps the machine.

@@ -388,7 +388,7 @@ def _run_job(
             reason = run_separate_agent(job, hello, transports, execute, checked_run)
             return _checked_end(client, reason), False
         worker = _make_worker(learner or _build_learner(job), hello, files, sender, client)
-    except (AgentFailed, AgentRefused):
+    except AgentFailed, AgentRefused:
         raise
     except CoterieError as error:
         return _refuse(client, error), False

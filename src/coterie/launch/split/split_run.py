@@ -150,7 +150,7 @@ class SplitLoop:
             await self._feed.begin(self._learner, self._record.num_steps, self._later_batches())
             with suppress(Interrupted):
                 await self._train_and_evaluate()
-        except (NonFiniteError, RewardError, SampleError):
+        except NonFiniteError, RewardError, SampleError:
             await self._snapshot()
             raise
         finally:

@@ -322,7 +322,7 @@ def _check_call(call: object, name: str) -> dict[str, Any]:
     arguments = function.get("arguments") or {}
     try:
         parsed = json.loads(arguments) if isinstance(arguments, str) else arguments
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise JobError(
             f"{name} has a tool call whose arguments are not valid JSON. Correct them."
         ) from None

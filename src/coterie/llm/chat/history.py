@@ -14,15 +14,13 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from coterie.errors import JobError
 from coterie.llm.chat import repairs
 from coterie.llm.chat.chat_template import ChatTemplate, Message, check_messages
 from coterie.llm.chat.markers import Markers
 from coterie.llm.chat.repairs import REPAIRS, History, Repair
-
-T = TypeVar("T")
 
 WARNINGS: Mapping[Repair, str] = {
     repairs.late_system_as_user: (
@@ -51,7 +49,7 @@ def checked_history(messages: object) -> list[Message]:
     return _with_ordered_results(check_messages(messages))
 
 
-def render_history(template: ChatTemplate, given: History, render: Callable[[History], T]) -> T:
+def render_history[T](template: ChatTemplate, given: History, render: Callable[[History], T]) -> T:
     """Render checked messages with as few repairs as possible, or raise the last `JobError`."""
 
     def attempt(chosen: Sequence[Repair]) -> _Attempt[T]:
@@ -90,7 +88,7 @@ def warn_once(message: str) -> None:
 
 
 @dataclass(frozen=True)
-class _Attempt(Generic[T]):
+class _Attempt[T]:
     repairs: Sequence[Repair]
     history: History
     result: T | JobError
@@ -169,6 +167,6 @@ def _readable_call(call: Any) -> Any:
         case {"function": {"arguments": str(text)} as function} if text:
             try:
                 json.loads(text)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 return {**call, "function": {**function, "arguments": {"invalid_json": text}}}
     return call

@@ -153,7 +153,7 @@ def _outline(function: Mapping[str, Any]) -> Schema:
         }
         outline = {"properties": declared, "required": parameters.get("required", [])}
         return _of_arguments(enforceable(outline))
-    except (Unenforceable, LookupError, TypeError, AttributeError):
+    except Unenforceable, LookupError, TypeError, AttributeError:
         return {"type": "object"}
 
 

@@ -169,7 +169,7 @@ class _Rewriter:
             for part in unquote(reference).split("/")[1:]:
                 key = part.replace("~1", "/").replace("~0", "~")
                 node = node[int(key) if isinstance(node, list) else key]
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             raise Unenforceable(
                 f"It refers to {reference!r:.200}, which does not exist. Add that definition."
             ) from None

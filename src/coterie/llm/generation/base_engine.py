@@ -130,7 +130,7 @@ class BaseEngine(ABC):
         if (response := self._responses.pop(request_id, None)) is not None:
             self._remove(response.sequence)
 
-    def stream(self, request: Request) -> Generator[Output, None, None]:
+    def stream(self, request: Request) -> Generator[Output]:
         """Yield the outputs of a request on an idle engine. Closing the generator cancels it."""
         for _, output in self._run([request]):
             yield output
@@ -143,7 +143,7 @@ class BaseEngine(ABC):
             texts[index] += output.text
         return texts
 
-    def _run(self, requests: list[Request]) -> Generator[tuple[int, Output], None, None]:
+    def _run(self, requests: list[Request]) -> Generator[tuple[int, Output]]:
         assert not self._responses, "the outputs of the other requests would be lost"
         indices: dict[int, int] = {}
         try:

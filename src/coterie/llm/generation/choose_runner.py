@@ -9,7 +9,7 @@ import itertools
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -41,7 +41,6 @@ from coterie.llm.models.cache_size import (
 PROMPT_TOKENS, NEW_TOKENS = 9, 3  # of the check
 FLOAT32_TOLERANCE, HALF_TOLERANCE = 2e-4, 0.05  # as fractions of the range of the outputs
 
-T = TypeVar("T")
 Path = Literal["packed", "lockstep", "whole prompts", "uncached"]
 
 WHOLE_PROMPTS = (
@@ -166,7 +165,7 @@ def lockstep_choices(part: ModelPart) -> Iterator[Choice]:
     yield Choice(runner, "whole prompts", " ".join([WHOLE_PROMPTS, *notes]))
 
 
-def _attempt(measure: Callable[[ModelPart], T], part: ModelPart) -> T | None:
+def _attempt[T](measure: Callable[[ModelPart], T], part: ModelPart) -> T | None:
     try:
         return measure(part)
     except Exception:  # An unknown architecture can fail in any way.

@@ -58,7 +58,7 @@ def _is_intact(folder: Path) -> bool:
     try:
         recorded: dict[str, list[int]] = json.loads((folder / CONTENTS_FILE).read_bytes())
         return _stamps(folder, recorded) == recorded
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -13,7 +13,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from coterie.llm.kernels.processor import Processor, machine_code, this_processor
 
@@ -23,7 +23,7 @@ POINTER = "ptr"
 FLOAT_BYTES = 4
 SLOT_BYTES = 8  # of each argument
 
-Operand: TypeAlias = "Value | float"
+type Operand = Value | float
 
 
 def _binary(for_integers: str, for_floats: str = "") -> Callable[[Value, Operand], Value]:

@@ -132,7 +132,7 @@ def freeze_encoders(model: nn.Module, model_version: int | None = None) -> None:
 def _embeddings(model: Any) -> nn.Module | None:
     try:
         found = model.get_input_embeddings()
-    except (AttributeError, NotImplementedError):
+    except AttributeError, NotImplementedError:
         return None
     return found if isinstance(found, nn.Module) else None
 

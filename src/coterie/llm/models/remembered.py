@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar, cast, get_type_hints
+from typing import Any, cast, get_type_hints
 
 import torch
 from pydantic import TypeAdapter
@@ -23,10 +23,8 @@ from coterie.machine.files.records import digest, read_record, records_folder, w
 LIBRARIES = ("torch", "transformers", "peft")
 SUFFIX = ".probe"
 
-Probe = TypeVar("Probe", bound=Callable[..., Any])
 
-
-def remembered(probe: Probe) -> Probe:
+def remembered[Probe: Callable[..., Any]](probe: Probe) -> Probe:
     """Make a function of a `ModelSource` reuse its results, also in other processes.
 
     The function must read no weights, compute on the CPU in float32, and return JSON-like values

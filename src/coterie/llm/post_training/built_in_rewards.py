@@ -253,7 +253,7 @@ def _schema_check(path: Path) -> Check:
         fenced = _FENCED.fullmatch(text.strip())
         try:
             value = json.loads(fenced[1] if fenced else text, parse_constant=int)  # refuses NaN
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return False
         return bool(validator.is_valid(value))
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from coterie.config.chat_options import ChatOptions, Condition
 from coterie.config.language_model import LanguageModelSpec
@@ -32,7 +32,7 @@ Files = list[tuple[DataFile, list[Item]]]
 UNUSED = "These fields are not used for training"
 
 
-class _ItemParser(RecordParser, Generic[Item]):
+class _ItemParser[Item](RecordParser):
     def __init__(self, parse: Parse[Item], has_vision: bool, options: ChatOptions) -> None:
         super().__init__(options)
         self._parse = parse
@@ -64,7 +64,7 @@ class _ItemParser(RecordParser, Generic[Item]):
 
 
 @dataclass
-class RecordReader(Generic[Item]):
+class RecordReader[Item]:
     """Turns each record into an item, and collects the warnings about the files."""
 
     spec: LanguageModelSpec

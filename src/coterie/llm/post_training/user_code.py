@@ -185,7 +185,8 @@ def _add_to_path(folder: str) -> None:
 
 def _as_function(tool: Any) -> Any:
     """Return a function that describes a callable, without the arguments that are already bound."""
-    if inspect.isroutine(tool) or inspect.isclass(tool):
+    # A partial object also passes for a routine.
+    if not isinstance(tool, partial) and (inspect.isroutine(tool) or inspect.isclass(tool)):
         return tool
     inner = tool
     while isinstance(inner, partial):

@@ -143,7 +143,7 @@ def _load(path: Path, bits: int) -> Matrices:
             number, _, field = name.partition(".")
             values = content[start : start + info.num_bytes].view(info.dtype).view(info.shape)
             fields.setdefault(int(number), {})[field] = values
-    except (OSError, CheckpointError, RuntimeError):
+    except OSError, CheckpointError, RuntimeError:
         return []
     return [IntegerMatrix(bits, **fields[number]) for number in sorted(fields)]
 

@@ -100,7 +100,7 @@ def _is_id(piece: str) -> bool:
     return piece == PROBE_CALL["id"] or piece.isdecimal()
 
 
-def complete(step: Step[T]) -> T:
+def complete[T](step: Step[T]) -> T:
     """Return the result of a parser whose cursor is closed."""
     try:
         next(step)

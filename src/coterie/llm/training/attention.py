@@ -118,7 +118,7 @@ def can_share_prefixes(model: Any) -> bool:
     arguments = {"position_ids": tree.positions_T[None], "token_tree": tree}
     try:
         logits = model(**row_arguments(row, [len(row)]), **arguments).logits[0, -len(expected) :]
-    except (TypeError, ValueError, RuntimeError, IndexError):
+    except TypeError, ValueError, RuntimeError, IndexError:
         return False
     return bool((logits - expected).abs().max() <= TREE_TOLERANCE * expected.abs().max())
 

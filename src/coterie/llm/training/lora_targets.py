@@ -97,7 +97,7 @@ def _is_dense(layer: Any, sizes: tuple[int, int]) -> bool:
         output = torch.func.functional_call(
             layer, weights, torch.empty(1, 1, sizes[0], device="meta")
         )
-    except (RuntimeError, TypeError, ValueError):
+    except RuntimeError, TypeError, ValueError:
         return False
     return isinstance(output, Tensor) and output.shape == (1, 1, sizes[1])
 
@@ -178,7 +178,7 @@ def _peft_adapts(base: Any, patterns: Sequence[str]) -> bool:
     try:
         with torch.device("meta"):
             model = _adapted(base, LoraSpec(), patterns, is_trial=True).get_base_model()
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return False
     adapted = {name for name, part in model.named_modules() if hasattr(part, "lora_A")}
     return adapted == set(_expanded(base, patterns))

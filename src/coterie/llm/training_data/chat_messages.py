@@ -239,5 +239,5 @@ def from_json(value: object, name: str) -> Any:
         return parsed
     try:
         return json.loads(value) if isinstance(value, str) else value
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise JobError(f"{name} is not valid JSON: {value!r:.60}. Correct it.") from None

@@ -8,7 +8,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie.config.chat_options import ChatOptions, Condition
 from coterie.data.files.data_file import DataFile
@@ -94,10 +94,7 @@ class RecordParser(ABC):
         return replace(options, keep=keep) if absent else options
 
 
-Parser = TypeVar("Parser", bound=RecordParser)
-
-
-def parse_file(
+def parse_file[Parser: RecordParser](
     file: DataFile,
     forms: Forms,
     options: ChatOptions,

@@ -5,18 +5,15 @@ from __future__ import annotations
 import gc
 import traceback
 from collections.abc import Callable
-from typing import TypeVar
 
 from coterie.machine.compute.torch_device import empty_cache, is_out_of_memory
-
-T = TypeVar("T")
 
 
 class SampleTooLarge(MemoryError):
     """Not even one sample fits into memory. The message names the remedies."""
 
 
-def with_less_memory(compute: Callable[[], T], reduce: Callable[[], bool]) -> T:
+def with_less_memory[T](compute: Callable[[], T], reduce: Callable[[], bool]) -> T:
     """Call `compute` until it fits. `reduce` prepares the next try, or returns False to give up.
 
     >>> sizes = [1, 1 << 60]

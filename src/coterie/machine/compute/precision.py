@@ -118,7 +118,7 @@ def relative_time(device: torch.device, dtype: torch.dtype) -> float:
         trials_s = [_pass_s(device, dtype), _pass_s(device, dtype)]
         if min(trials_s) < MIN_SLOWDOWN**2 * reference_s:  # otherwise the result is clear
             trials_s += [_pass_s(device, dtype) for _ in range(NUM_TRIALS - 2)]
-    except (RuntimeError, TypeError):  # the device has no kernels for this type
+    except RuntimeError, TypeError:  # the device has no kernels for this type
         return float("inf")
     return min(trials_s) / reference_s
 

@@ -259,7 +259,7 @@ def float16_product(weight_OI: Tensor) -> Callable[[Tensor], Tensor] | None:
     try:
         packed = torch.ops.quantized.linear_prepack_fp16(weight_OI, None)
         kernel = torch.ops.quantized.linear_dynamic_fp16.default._op  # skips slow Python checks
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return None
     return lambda inputs: kernel(inputs, packed)
 

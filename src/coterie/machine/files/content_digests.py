@@ -76,7 +76,7 @@ def was_changed_since(path: str, start_s: float) -> bool:
 def _stamp(path: str) -> str:
     try:
         status = os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     if not stat.S_ISREG(status.st_mode):  # Reading a pipe would take its content.
         return ""

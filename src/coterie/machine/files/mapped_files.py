@@ -45,7 +45,7 @@ def file_backed(tensors: Sequence[Tensor], folder: Path) -> Sequence[Tensor]:
                 file.write(bytes(-file.tell() % ALIGNMENT_BYTES))
             file.flush()
             content = map_file(Path(file.name), file.tell())
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return tensors
     return [
         content[start : start + each.nbytes].view(each.dtype).view(each.shape)

@@ -287,7 +287,7 @@ def _serve(
                     _report(pid, processor.calls[number], arguments, on_write, on_read)
             except PermissionError:  # Some systems hide the memory of a daemon.
                 on_write("", 0)
-            except (ValueError, OverflowError):
+            except ValueError, OverflowError:
                 continue  # The call has no valid path, and fails.
             finally:
                 fcntl.ioctl(listener, _RESPOND, struct.pack("QqiI", id, 0, 0, _CONTINUE))
@@ -344,7 +344,7 @@ class _SignalHandlers:
                     os.pwrite(memory.fileno(), data, action_address + 8)
                 else:
                     self.can_fail_calls = True
-        except (OSError, struct.error):
+        except OSError, struct.error:
             self.can_fail_calls = True
 
 

@@ -53,6 +53,7 @@ LOWEST_VERSIONS: Mapping[str, str] = {
     "psutil": "6.0",
     "packaging": "23",
     "scipy": "1.11.1",
+    "babel": "2.14",
     "cryptography": "44",
     "filelock": "3.16",
     "greenlet": "3.1",

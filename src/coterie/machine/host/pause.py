@@ -33,8 +33,8 @@ def describe_pause() -> str:
         form = "%H:%M" if remaining_s < 20 * 3600 else "%Y-%m-%d %H:%M"
         if math.isfinite(until_s):
             return f"paused until {time.strftime(form, time.localtime(until_s))}"
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
-    except (OSError, ValueError, OverflowError):
+    except OSError, ValueError, OverflowError:
         return OPEN_ENDED  # The owner has asked for a pause, although its end is unreadable.
     return OPEN_ENDED

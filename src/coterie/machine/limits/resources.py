@@ -194,7 +194,7 @@ def system_memory_bytes() -> tuple[int, int]:
     try:
         memory = psutil.virtual_memory()
         _last_memory_bytes[:] = memory.total, memory.available
-    except (RuntimeError, OSError):
+    except RuntimeError, OSError:
         if not _last_memory_bytes:
             if not hasattr(os, "sysconf"):
                 raise

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-def run_with_sockets(coroutine: Coroutine[Any, Any, T], prefers_uvloop: bool = False) -> T:
+def run_with_sockets[T](coroutine: Coroutine[Any, Any, T], prefers_uvloop: bool = False) -> T:
     """Run a coroutine like `asyncio.run`, whose loop on Windows cannot watch ZeroMQ's sockets."""
     new_loop = asyncio.SelectorEventLoop
     if prefers_uvloop:

@@ -89,7 +89,7 @@ def _start_in_lasting_thread(start: Callable[[], subprocess.Popen[Any]]) -> subp
 
     try:
         threading.Thread(target=run, name="parent", daemon=True).start()
-    except RuntimeError:  # Python 3.12 starts no threads while it exits.
+    except RuntimeError:  # Python starts no threads while it exits.
         return start()
     if isinstance(outcome := outcomes.get(), BaseException):
         raise outcome

@@ -14,7 +14,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import TypeVar
 
 import psutil
 
@@ -24,8 +23,6 @@ SIGKILL, SIGSEGV, SIGABRT = 9, 11, 6  # Exit codes use these numbers on every sy
 # Whether a checkpoint can be saved is not yet known when this is printed.
 STOPPING_TEXT = "Stopping the run. Press Ctrl-C again to stop without saving."
 INTERRUPT_INTERVAL_S = 0.05
-
-Result = TypeVar("Result")
 
 
 @functools.cache
@@ -114,7 +111,7 @@ class Overdue(BaseException):
     """A call was ended early. Code that catches `Exception` does not stop this."""
 
 
-def call_until(function: Callable[[], Result], is_due: Callable[[], bool]) -> Result:
+def call_until[Result](function: Callable[[], Result], is_due: Callable[[], bool]) -> Result:
     """Call a function, and raise `Overdue` in it once `is_due()`, if this is the main thread.
 
     The function may still use SIGALRM itself. The signal repeats, because it may catch everything.

@@ -87,7 +87,7 @@ def _read_settings(folder: Path) -> Settings:
     """Return the job's settings with secrets hidden, or none if the file is damaged."""
     try:
         return read_settings(folder)
-    except (CoterieError, OSError):
+    except CoterieError, OSError:
         return {}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from pathlib import PurePath
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.monitor.curves import Position, scalars
@@ -163,9 +163,6 @@ class Series:
             bins[:] = map(Bin.merged, bins[::2], bins[1::2])
             self.values_per_bin *= 2
         bins.append(new)
-
-
-Item = TypeVar("Item")
 
 
 @dataclass(frozen=True)
@@ -329,6 +326,6 @@ class Digest:
             _append(self.plans, note, MAX_DECISIONS)
 
 
-def _append(items: list[Item], item: Item, limit: int) -> None:
+def _append[Item](items: list[Item], item: Item, limit: int) -> None:
     items.append(item)
     del items[:-limit]

@@ -94,7 +94,7 @@ def _add_lines(digest: Digest, lines: list[bytes]) -> None:
         try:
             [event] = migrate_events([orjson.loads(line)], digest.latest.get("run"))
             digest.add(event)
-        except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError):
+        except ValueError, TypeError, LookupError, AttributeError, ArithmeticError:
             digest.count("damaged_lines", bool(line.strip()))
 
 
@@ -113,7 +113,7 @@ def _load(path: Path) -> LogIndex:
     try:
         data = path.read_bytes()
         index = _adapter().validate_json(data)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return LogIndex()
     return index if index.version == VERSION else LogIndex()
 

@@ -50,7 +50,7 @@ def held_out_key(run: Path, settings: Settings, metric: str) -> str | None:
         # With equal files, the samples still differ if a parent has trained on some of them.
         with suppress(FileNotFoundError), safe_open(run / SPLIT_FILE, framework="np") as file:
             digest.update(file.get_tensor("held").tobytes())
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         return None
     return digest.hexdigest()
 

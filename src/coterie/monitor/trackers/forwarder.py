@@ -71,7 +71,7 @@ class Forwarder:
         try:
             state = json.loads(self._state_file.read_text())
             known_id, sent_seq = str(state["run_id"]), int(state["seq"])
-        except (FileNotFoundError, ValueError, LookupError, TypeError):
+        except FileNotFoundError, ValueError, LookupError, TypeError:
             known_id = ""
             sent_seq = -1
         settings = read_settings(self._folder)

@@ -133,7 +133,8 @@ class _SplitTable:
         whole_model_s = np.array([device.step_s(num_samples) for device in self._devices])
         work_fractions = _range_sums(work / work.sum())
         self._stage_s: Floats = whole_model_s[:, None, None] * work_fractions
-        self._fixed_bytes = _range_sums(np.array([training_bytes(layer) for layer in world.chain]))
+        layer_bytes = np.array([training_bytes(layer) for layer in world.chain], np.float64)
+        self._fixed_bytes = _range_sums(layer_bytes)
         self._kept_bytes = (
             _range_sums(np.array([each.kept_bytes for each in world.chain])) * num_samples
         )

@@ -11,7 +11,6 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
-from typing import TypeVar
 
 from coterie.errors import JobError
 from coterie.planner.cost.goodput import solo_samples_per_s
@@ -24,7 +23,6 @@ SOLVER_TIMEOUT_S = 10.0  # then the best assignment so far is used
 MAX_VALUE = 1e300  # keeps sums finite
 NEGLIGIBLE_FRACTION = 1e-9  # values below this fraction of the largest count as 0
 
-T = TypeVar("T")
 DeviceNames = tuple[str, ...]
 Utility = Callable[[str, DeviceNames], float]
 
@@ -121,7 +119,7 @@ def device_sets(
     return tuple(dict.fromkeys(tuple(sorted(each)) for each in subsets))
 
 
-def _consecutive_runs(ordered: Sequence[T]) -> Iterator[tuple[T, ...]]:
+def _consecutive_runs[T](ordered: Sequence[T]) -> Iterator[tuple[T, ...]]:
     """Yield every contiguous range between two of at most `MAX_CUTS` + 1 cut points."""
     num_cuts = min(MAX_CUTS, len(ordered))
     cuts = [len(ordered) * number // num_cuts for number in range(num_cuts + 1)]

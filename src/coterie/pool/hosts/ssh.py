@@ -28,7 +28,7 @@ FIND_PYTHON = """
 try() {{ "$1" -c '
 import importlib.util, sys
 sys.path[:] = filter(None, sys.path)
-assert sys.version_info >= (3, 11) and importlib.util.find_spec("torch")
+assert sys.version_info >= (3, 14) and importlib.util.find_spec("torch")
 print("\\n{mark}" + sys.executable)' </dev/null 2>/dev/null && exit; }}
 given={given}
 if [ -n "$given" ]; then try "$given"; exit 0; fi
@@ -61,7 +61,7 @@ def find_python(host: Host) -> str:
         return found
     place = f"at {host.python}" if host.python else "on its search path"
     raise JobError(
-        f"{host.name} has no Python 3.11 or newer with PyTorch {place}. Give the path of one with "
+        f"{host.name} has no Python 3.14 or newer with PyTorch {place}. Give the path of one with "
         "`coterie pool add --python PATH`."
     )
 

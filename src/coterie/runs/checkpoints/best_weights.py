@@ -112,7 +112,7 @@ def read_score(path: Path) -> BestScore | None:
         with safe_open(path, framework="np") as file:
             fields = json.loads((file.metadata() or {}).get(_SCORE_KEY, "null"))
         score = BestScore(**fields)
-    except (OSError, SafetensorError, ValueError, TypeError):
+    except OSError, SafetensorError, ValueError, TypeError:
         return None
     if score.has_direction:
         return score

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from io import BufferedReader
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
@@ -19,7 +19,7 @@ from coterie.machine.files.file_names import stays_in_folder
 from coterie.migrations.jobs import migrate_meta
 from coterie.runs.checkpoints.file_data import FileData, blocks_of
 
-JSON: TypeAlias = "bool | int | float | str | Sequence[JSON] | Mapping[str, JSON] | None"
+type JSON = bool | int | float | str | Sequence[JSON] | Mapping[str, JSON] | None
 
 META_FILE = "meta.json"
 _FORMAT = "coterie checkpoint 1"

@@ -71,7 +71,7 @@ class WeightsFile:
             header = Header.read(data)
             names, digest = json.loads(header.metadata[_FROZEN_KEY])
             return cls(header.tensors, header.metadata, Frozen(tuple(map(str, names)), str(digest)))
-        except (ValueError, LookupError, TypeError, RecursionError):
+        except ValueError, LookupError, TypeError, RecursionError:
             return None
 
     @property

@@ -49,7 +49,7 @@ class OfferedFiles:
                 with io.FileIO(self._path) as file:
                     stored = json.loads(file.readall())
                 self._cache = key, {name: Offered(*fields) for name, fields in stored.items()}
-        except (FileNotFoundError, NotADirectoryError, ValueError):
+        except FileNotFoundError, NotADirectoryError, ValueError:
             return {}
         return self._cache[1]
 

@@ -121,7 +121,7 @@ def changed_preprocessing(job: Job, previous_job_file: Path) -> list[str]:
         return []
     try:
         previous = type(job.task).model_validate(read_job_values(previous_job_file).get("task"))
-    except (JobError, ValidationError):
+    except JobError, ValidationError:
         return []
     keys = set(job.task.preprocessing_keys)
     before, after = (

@@ -114,7 +114,7 @@ def _is_same_file(descriptor: int, path: Path) -> bool:
 def _read_user(path: Path) -> dict[str, Any]:
     try:
         found = json.loads(path.read_bytes())
-    except (OSError, ValueError):  # the holder has not written it yet
+    except OSError, ValueError:  # the holder has not written it yet
         return {}
     return found if isinstance(found, dict) else {}
 

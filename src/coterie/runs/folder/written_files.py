@@ -168,7 +168,7 @@ def identity_of(project: Path, records: Path) -> str:
     try:
         folder = project.stat()
         mark = (records / "id").stat()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return key_of(f"{folder.st_dev} {folder.st_ino} {mark.st_dev} {mark.st_ino} {mark.st_ctime_ns}")
 
@@ -232,7 +232,7 @@ def _read(path: Path) -> Record | None:
     try:
         with io.FileIO(path) as file:
             return Record(**json.loads(file.readall()))
-    except (OSError, ValueError, TypeError):  # A power failure may leave an empty record.
+    except OSError, ValueError, TypeError:  # A power failure may leave an empty record.
         return None
 
 

@@ -45,7 +45,7 @@ def calls_join(path: Path) -> bool:
     try:
         source = path.read_bytes() if path.suffix == ".py" else b""
         tree = ast.parse(source if b"coterie" in source else b"")
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return False
     aliases = dict(_imports(tree))
     calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
@@ -103,7 +103,7 @@ def read_modules(script: Path) -> dict[Path, ast.Module]:
             continue
         try:
             trees[path] = ast.parse(path.read_bytes())
-        except (OSError, SyntaxError, ValueError):  # Python reports it if the module is needed
+        except OSError, SyntaxError, ValueError:  # Python reports it if the module is needed
             continue
         for _, name in _imports(trees[path]):
             level = len(name) - len(name.lstrip("."))

@@ -18,12 +18,8 @@ from typing import Any
 
 import httptools
 import uvicorn
-from uvicorn.protocols.http.httptools_impl import (
-    HEADER_RE,
-    HEADER_VALUE_RE,
-    STATUS_LINE,
-    HttpToolsProtocol,
-)
+from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
+from uvicorn.protocols.utils import HEADER_RE, HEADER_VALUE_RE
 
 from coterie.serving.http.response import (
     CLIENT_LEFT,
@@ -118,7 +114,7 @@ class Connection(HttpToolsProtocol):
             self._task.cancel(CLIENT_LEFT)
         self._turns.end_turn(self)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         self.active_s = self.loop.time()
         while data:
             try:

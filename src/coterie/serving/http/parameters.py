@@ -6,7 +6,7 @@ A parameter is applied, known to be harmless, or refused.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Annotated, Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -65,10 +65,7 @@ class SamplingParameters(Parameters):
         return given
 
 
-P = TypeVar("P", bound=Parameters)
-
-
-def read_parameters(kind: type[P], body: Body) -> P:
+def read_parameters[P: Parameters](kind: type[P], body: Body) -> P:
     """Parse a request, or raise `Refusal`. A null counts as missing.
 
     >>> read_parameters(SamplingParameters, b'{"top_k": 5, "top_p": null}').sampling_fields()

@@ -176,7 +176,7 @@ def _decode_base64(value: dict[str, Any], field: str) -> bytes:
     """Decode the bytes in `{"b64": ...}`."""
     try:
         return base64.b64decode(value["b64"], validate=True)
-    except (KeyError, TypeError, binascii.Error):
+    except KeyError, TypeError, binascii.Error:
         raise Refusal(
             400,
             f'{field} must hold texts, or {{"b64": ...}} with valid base64, '

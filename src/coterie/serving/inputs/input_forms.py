@@ -8,7 +8,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 
@@ -26,7 +25,6 @@ from coterie.runs.log.event_text import printable
 from coterie.serving.models.model import ServedModel, is_language_model
 
 Form = tuple[TensorSpec, ...]
-T = TypeVar("T")
 
 TABLES = (".csv", ".tsv", ".txt", ".xlsx")
 FILES_WITH_NAMES = (".csv", ".tsv", ".json", ".jsonl", ".npz", ".xlsx", ".parquet")
@@ -52,7 +50,7 @@ def forms_named(forms: Sequence[Form], names: Collection[str]) -> Sequence[Form]
     return [form for form in forms if any(spec.name in names for spec in form)] or forms
 
 
-def read_first(forms: Sequence[Form], read: Callable[[Form], T], refusal: type[Exception]) -> T:
+def read_first[T](forms: Sequence[Form], read: Callable[[Form], T], refusal: type[Exception]) -> T:
     """Read with the first form that fits, or raise the first error if none does."""
     refusals = []
     for form in forms:
@@ -63,7 +61,7 @@ def read_first(forms: Sequence[Form], read: Callable[[Form], T], refusal: type[E
     raise refusals[0]
 
 
-def read_in_any_form(
+def read_in_any_form[T](
     forms: Sequence[Form],
     columns: Sequence[str],
     generates: bool,
@@ -90,7 +88,7 @@ def _mentions(file: DataFile, name: str) -> bool:
         return False
     try:
         return any(part.mentions(name.encode()) for part in file.files())
-    except (OSError, JobError):  # The reader reports it.
+    except OSError, JobError:  # The reader reports it.
         return False
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -56,7 +56,6 @@ from coterie.tasks.reinforcement.episodes import SAMPLED
 from coterie.tasks.unstored_weights import check_unstored
 from coterie.training.serialization import find_difference
 
-Entry = TypeVar("Entry")
 MAX_TRIES = 3  # An active run may delete a checkpoint while it is being read.
 
 ModelSource = nn.Module | Callable[[], nn.Module] | str | ReinforcementTask
@@ -333,7 +332,7 @@ def with_served_actions(trained: TrainedModel, use: UseSpec) -> TrainedModel:
     return replace(trained, signature=signature)
 
 
-def read_stored(
+def read_stored[Entry](
     source: Source, step: str | int, read: Callable[[Path], Mapping[str, Entry]]
 ) -> tuple[StoredWeights, dict[str, Entry]]:
     """Find the weights of a step, and `read` each of their files."""

@@ -103,7 +103,7 @@ def _image_shape(module: nn.Module) -> tuple[int, ...]:
     try:
         with torch.inference_mode():
             module(other)
-    except (ValueError, RuntimeError):
+    except ValueError, RuntimeError:
         return num_channels, height, width
     return num_channels, -1, -1
 

@@ -368,7 +368,7 @@ def _as_floats(observations: Tensor, module: nn.Module) -> Tensor:
 def _own_outputs(module: nn.Module, observations: Tensor) -> dict[str, Tensor]:
     try:
         return name_outputs(module(observations))
-    except (NotImplementedError, JobError):  # it has no `forward`, or returns a distribution
+    except NotImplementedError, JobError:  # it has no `forward`, or returns a distribution
         return {}
 
 

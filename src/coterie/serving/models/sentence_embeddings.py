@@ -137,7 +137,7 @@ def has_pooling(folder: Path) -> bool:
     """Return whether a folder declares that its token embeddings are pooled."""
     try:
         return any(kind == "Pooling" for kind, _ in _list_modules(folder))
-    except (OSError, ValueError, LookupError, TypeError):  # `with_pooling` reports these.
+    except OSError, ValueError, LookupError, TypeError:  # `with_pooling` reports these.
         return False
 
 

@@ -172,7 +172,7 @@ def as_array(output: Tensor) -> NDArray[Any]:
     if output.dtype in PLAIN_DTYPES:
         try:
             return output.cpu().numpy()
-        except (TypeError, RuntimeError):  # such as for a sparse tensor
+        except TypeError, RuntimeError:  # such as for a sparse tensor
             return as_plain_tensor(output).numpy(force=True)
     return as_plain_tensor(output).numpy(force=True)
 

@@ -103,7 +103,7 @@ def classification_scores(
     predicted_S = outputs_SK.argmax(axis=1)
     occurring = np.union1d(labels_S, predicted_S)
     precisions, recalls, _, counts = precision_recall_fscore_support(
-        labels_S, predicted_S, labels=occurring, zero_division=np.nan
+        labels_S, predicted_S, labels=occurring, average=None, zero_division=np.nan
     )
     metrics = {
         "accuracy": accuracy(outputs_SK, labels_S),

@@ -181,7 +181,7 @@ def labelled_spans(text: Any, labels: list[Any]) -> tuple[str, set[Span]]:
             if tag != "O":
                 spans.append((spans.pop()[0] if continues else start, start + len(word), name))
         return " ".join(text), {*spans}
-    except (TypeError, LookupError, ValueError, AttributeError):
+    except TypeError, LookupError, ValueError, AttributeError:
         raise JobError(
             "The entities cannot be read. Give objects with a `label`, and a `start` and an `end` "
             "within the text. A list of words needs a tag such as B-PER for each, not a number."

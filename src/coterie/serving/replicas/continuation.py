@@ -135,5 +135,5 @@ def _identify_chat(body: bytes) -> tuple[int, bool]:
         start = items[: roles.index("assistant")] if "assistant" in roles else items
         settings = [request.get(name) for name in ("model", "system", "instructions")]
         return hash(orjson.dumps([settings, start])), "assistant" in roles
-    except (ValueError, LookupError, TypeError, AttributeError):  # The replica reports it.
+    except ValueError, LookupError, TypeError, AttributeError:  # The replica reports it.
         return 0, False

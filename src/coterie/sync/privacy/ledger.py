@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -17,7 +17,6 @@ from coterie.runs.checkpoints.manifest import digest
 from coterie.sync.privacy.accountant import Budget, Releases, spent_epsilon
 
 LEDGER_FILE = "privacy.json"
-T = TypeVar("T")
 
 
 class BudgetSpent(CoterieError):
@@ -127,7 +126,7 @@ def _checksum(values: object) -> str:
     return digest(json.dumps(values, sort_keys=True).encode())
 
 
-def write_checked(path: Path, adapter: TypeAdapter[T], content: T) -> None:
+def write_checked[T](path: Path, adapter: TypeAdapter[T], content: T) -> None:
     """Write a file durably and with a checksum, or raise CheckpointError."""
     values = adapter.dump_python(content, mode="json")
     try:
@@ -142,7 +141,7 @@ def write_checked(path: Path, adapter: TypeAdapter[T], content: T) -> None:
         ) from error
 
 
-def read_checked(path: Path, adapter: TypeAdapter[T]) -> T:
+def read_checked[T](path: Path, adapter: TypeAdapter[T]) -> T:
     """Read a file that `write_checked` wrote, or raise CheckpointError."""
     try:
         stored = json.loads(path.read_bytes())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Callable, Collection, Iterable
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from torch import Tensor
 
@@ -25,8 +25,6 @@ from coterie.tasks.type_checks import is_multi_task
 
 if TYPE_CHECKING:
     from coterie.tasks.multi_task.task import MultiTask
-
-T = TypeVar("T", bound=NamedTask)
 
 
 def from_spec(
@@ -103,7 +101,7 @@ def refuse_separate_tasks(name: str, spec: AnySpec, root: str) -> NoReturn:
     )
 
 
-def validate_task(task: T) -> T:
+def validate_task[T: NamedTask](task: T) -> T:
     """Check a task by computing its loss on two samples with a temporary model.
 
     Args:

@@ -196,7 +196,7 @@ def _check_arguments(
 ) -> None:
     try:
         signature = inspect.signature(target)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return  # a built-in without a signature: the call itself will fail
     try:
         signature.bind_partial(*args, **ref.kwargs)  # first, because it names misspelt arguments

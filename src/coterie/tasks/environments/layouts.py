@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -116,7 +116,7 @@ class Bounds:
         low_X, high_X = low.ravel().astype(np.float64), high.ravel().astype(np.float64)
         if space_version == 1:
             start_X = np.zeros_like(low_X)
-            is_scaled_X = np.full(len(low_X), np.isfinite([low_X, high_X]).all())
+            is_scaled_X = np.full(len(low_X), np.isfinite(np.stack([low_X, high_X])).all())
         else:
             start_X = np.clip(0.0, low_X, high_X)
             reach_X = np.maximum(high_X - start_X, start_X - low_X)
@@ -168,7 +168,7 @@ class Leaf:
         return math.prod(self.shape)
 
 
-Tree: TypeAlias = "Leaf | dict[Any, Tree] | tuple[Tree, ...] | None"
+type Tree = Leaf | dict[Any, Tree] | tuple[Tree, ...] | None
 
 
 def leaves_of(tree: Any, path: tuple[Any, ...] = ()) -> dict[tuple[Any, ...], Any]:

@@ -59,7 +59,7 @@ class Worker:
             if not self._connection.poll(timeout_s):
                 raise StillRunning(f"The environment did not respond within {timeout_s:g} s.")
             error, result = self._connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self.end()
             error = ChildProcessError(f"it crashed ({describe_exit(self.process.returncode)})")
         if error:

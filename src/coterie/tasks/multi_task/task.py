@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import partial
 from itertools import accumulate, compress
-from typing import Any, ClassVar, NamedTuple, TypeVar, cast
+from typing import Any, ClassVar, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -46,8 +46,6 @@ from coterie.tasks.multi_task.weighing import (
 )
 from coterie.tasks.supervised import Supervised, predict_pairs
 from coterie.types import Batch
-
-T = TypeVar("T")
 
 
 class UnfitTask(NamedTuple):
@@ -108,7 +106,7 @@ def check_any_remaining(
         raise JobError(f"{parent}: None of the tasks can be trained. {reasons}")
 
 
-def drop_left_out(setting: T, left_out: Collection[str]) -> T:
+def drop_left_out[T](setting: T, left_out: Collection[str]) -> T:
     """Remove the given tasks from a per-task setting, and return other settings unchanged.
 
     >>> drop_left_out({"a": 1, "b": 2}, ["b"]), drop_left_out("equal", ["b"])

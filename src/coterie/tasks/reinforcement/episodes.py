@@ -50,7 +50,7 @@ T = TypeVar("T")
 Stepping = Generator[int, None, T]  # pauses after each step, and yields how many copies took it
 
 
-def to_end(stepping: Stepping[T]) -> T:
+def to_end[T](stepping: Stepping[T]) -> T:
     """Take all steps, and return the result."""
     try:
         while True:

@@ -327,7 +327,7 @@ class SampleCache:
         return samples
 
 
-def _start_thread(call: Callable[[], T], result: Future[T]) -> None:
+def _start_thread[T](call: Callable[[], T], result: Future[T]) -> None:
     """Unlike an executor's threads, this one does not delay the exit while it waits for a run."""
 
     def run() -> None:

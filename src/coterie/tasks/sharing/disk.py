@@ -75,7 +75,7 @@ class SampleFile:
             if self.is_full:
                 return False
             start = self._file.append(data)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self.is_full = True
             return False
         for index, sample in samples.items():

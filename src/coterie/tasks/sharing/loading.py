@@ -7,11 +7,10 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from coterie.runs.contents import MAX_NAME_CHARS, Contents
 
-T = TypeVar("T")
 SCRIPT_KEY = "shared_dataset"
 
 
@@ -88,12 +87,12 @@ def load_data(key: str, read: Read) -> LoadedData:
     return data
 
 
-def load_dataset(key: str, factory: Callable[[], T]) -> T:
+def load_dataset[T](key: str, factory: Callable[[], T]) -> T:
     """Call `load_data` for a single dataset."""
     return cast("T", load_data(key, lambda: LoadedData([factory()])).datasets[0])
 
 
-def shared_dataset(name: str, factory: Callable[[], T]) -> T:
+def shared_dataset[T](name: str, factory: Callable[[], T]) -> T:
     """Create a script's dataset, which agents that lack its files receive from the first machine.
 
     Without `--share-data`, this only calls `factory`. With it, a process on the first machine runs

@@ -57,7 +57,7 @@ def unpack(packed: bytes | memoryview) -> bytes:
     """Restore a sample, or raise JobError. It has at most 16 times the size of its compact form."""
     try:
         return _unpack(memoryview(packed))
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         raise JobError(
             "A received image is invalid. Install the same Coterie on every machine."
         ) from None

@@ -75,7 +75,7 @@ def probe(
                 dealer.send(request, zmq.NOBLOCK)
             elif state not in (Handshake.PENDING, Handshake.DISCONNECTED):
                 break
-    except (ValidationError, zmq.Again):
+    except ValidationError, zmq.Again:
         return Handshake.DISCONNECTED
     finally:
         dealer.disable_monitor()

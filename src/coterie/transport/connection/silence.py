@@ -47,6 +47,6 @@ def read_tcp_state(connection: socket.socket) -> TcpState | None:
     try:
         info = tcp_info(connection, _TCP_INFO.size)
         data_ms, ack_ms, round_trip_us = _TCP_INFO.unpack(info)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     return TcpState(min(data_ms, ack_ms) / 1e3, round_trip_us / 1e6)

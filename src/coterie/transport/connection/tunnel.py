@@ -57,7 +57,7 @@ class Tunnel:
                 try:
                     local, _ = self._listener.accept()
                     threading.Thread(target=self._serve, args=(local,), daemon=True).start()
-                except (OSError, RuntimeError):  # It is out of descriptors, or it is exiting.
+                except OSError, RuntimeError:  # It is out of descriptors, or it is exiting.
                     self._closing.wait(RETRY_S)
 
     def _serve(self, local: socket.socket) -> None:
@@ -66,7 +66,7 @@ class Tunnel:
             while not self._closing.is_set():
                 try:
                     remote = self._connect()
-                except (OSError, UnicodeError):
+                except OSError, UnicodeError:
                     self._closing.wait(RETRY_S)
                     continue
                 with remote, suppress(OSError, RuntimeError):

@@ -142,6 +142,6 @@ def _version_in(frame: bytes) -> str:
     try:
         message: Any = json.loads(frame)
         version = message.get("hello", message).get("version")
-    except (ValueError, RecursionError, AttributeError):  # it will be refused as invalid
+    except ValueError, RecursionError, AttributeError:  # it will be refused as invalid
         return UNKNOWN_VERSION
     return version if isinstance(version, str) and len(version) <= 40 else UNKNOWN_VERSION

@@ -118,7 +118,7 @@ class AddressStore(Store):
         address, _, hex_key = endpoint.partition("#")
         try:
             key = JoinKey.parse(bytes.fromhex(hex_key).decode())
-        except (JoinError, ValueError):
+        except JoinError, ValueError:
             raise ValueError(
                 f"{address!r:.80} is not a store's address of the form host:port#key."
             ) from None

@@ -367,7 +367,7 @@ class PeerLinks:
         try:
             if pair := pair or self._accept(route, frames):
                 pair[0].receive(pair[1], frames)
-        except (ValueError, struct.error):  # The peer has sent a malformed message.
+        except ValueError, struct.error:  # The peer has sent a malformed message.
             if pair is not None:
                 pair[0].lose(pair[1])
 

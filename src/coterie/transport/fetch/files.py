@@ -117,7 +117,7 @@ class BlockServer:
         """Return the block that has this hash."""
         try:
             return read_ranges(self._blocks[block])
-        except (KeyError, OSError):
+        except KeyError, OSError:
             raise FetchError("The run no longer has a requested file. Join again.") from None
 
 

@@ -76,7 +76,7 @@ class ModelChain:
         try:
             with closing(_connect(holder, self._run.name)) as client:
                 yield from self._receive_from(client, blocks, max_lag_s)
-        except (CoterieError, OSError, zmq.ZMQError):
+        except CoterieError, OSError, zmq.ZMQError:
             sys.stderr.write(
                 f"The machine at {holder.host} is too slow or cannot pass on the model, so the "
                 "first machine sends the rest.\n"

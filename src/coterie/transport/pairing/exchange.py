@@ -244,7 +244,7 @@ class GrantClient:
             return _exchange(self._session, self._proof, request, endpoint)
         except ssl.SSLCertVerificationError:
             raise Refused("wrong", endpoint) from None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise Refused("closed", endpoint) from None
 
 

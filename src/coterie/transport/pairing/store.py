@@ -102,7 +102,7 @@ class PairingStore:
     def redeemed(self, code: Code) -> RedeemedCode | None:
         try:
             return RedeemedCode.model_validate_json((self.folder / f"{code}.code").read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def remember(self, code: Code, redeemed: RedeemedCode) -> None:

@@ -123,7 +123,7 @@ class _Watcher:
                 os.write(descriptor, os.fsencode(f"{kind}{text}\0"))
             finally:
                 os.close(descriptor)
-        except (OSError, ValueError):  # The job has ended, or the path is invalid anyway.
+        except OSError, ValueError:  # The job has ended, or the path is invalid anyway.
             return
 
     def _see(self, kind: str, file: object) -> None:
@@ -135,7 +135,7 @@ class _Watcher:
             return
         try:
             path = os.path.abspath(os.fsdecode(file))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return
         if path == self._log or "__pycache__" in path:
             return
@@ -292,7 +292,7 @@ class _Watcher:
     def _exists(self, path: str) -> bool:
         try:
             self._own_lstat(path)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         return True
 
@@ -300,7 +300,7 @@ class _Watcher:
         try:
             # The filter would take a failed `stat` for a read of the job.
             return self._exists(file) and stat.S_ISDIR(_stat(file).st_mode)
-        except (OSError, TypeError, ValueError):
+        except OSError, TypeError, ValueError:
             return False
 
     def _resolving(self, realpath: Callable[..., Any]) -> Any:

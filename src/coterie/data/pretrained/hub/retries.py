@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie.data.pretrained.hub.failures import classify
 from coterie.machine.doubling_delay import DoublingDelay
@@ -24,8 +24,6 @@ CONNECT_TIMEOUT_S = 10.0
 SILENCE_TIMEOUT_S = 30.0
 NUM_THREADS = 4
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 hub_has_responded = threading.Event()
 _is_own_request = ContextVar("is_own_request", default=False)
@@ -72,7 +70,7 @@ class Patience:
         self._delay.double()
 
 
-def patiently(call: Callable[[], Result], what: str, limit_s: float = PATIENCE_S) -> Result:
+def patiently[Result](call: Callable[[], Result], what: str, limit_s: float = PATIENCE_S) -> Result:
     """Return the result of a call that uses the Hub, and repeat it after temporary failures."""
     patience = Patience(what, limit_s)
     while True:
@@ -124,7 +122,9 @@ def _note_response(response: Any) -> None:
     hub_has_responded.set()
 
 
-def in_parallel(function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+def in_parallel[Item, Result](
+    function: Callable[[Item], Result], items: Sequence[Item]
+) -> list[Result]:
     """Apply a function in a few threads. Neither the first error nor Ctrl-C waits for them."""
     waiting = SimpleQueue[int]()
     finished = SimpleQueue[Exception | None]()

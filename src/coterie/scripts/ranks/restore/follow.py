@@ -333,7 +333,7 @@ class _Follower:
         self._attendant.is_saving = True
         try:
             return saver.meet(source, reason or requested)
-        except (RuntimeError, ValueError):
+        except RuntimeError, ValueError:
             return ""  # If a rank is lost, the script's own collectives report that.
         finally:
             self._attendant.is_saving = False

@@ -100,7 +100,7 @@ class BatchOrder:
         if first.rest is not None:
             try:
                 return size, size * len(batcher)
-            except (TypeError, NotImplementedError):
+            except TypeError, NotImplementedError:
                 return size, size * NUM_BATCHES
         if self.is_regular:
             return size, sum(sizes)

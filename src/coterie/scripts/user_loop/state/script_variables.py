@@ -6,7 +6,6 @@ entries of dicts and of the script's own objects. Installed packages are left ou
 
 from __future__ import annotations
 
-import ctypes
 import dis
 import functools
 import os
@@ -55,8 +54,6 @@ class Variable:
 
     def assign(self, value: Any) -> None:
         (self.owner if self.frame is None else self.frame.f_locals)[self.name] = value
-        if self.frame is not None and sys.version_info < (3, 13):  # `f_locals` is only a copy
-            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self.frame), ctypes.c_int(0))
 
 
 class ScriptVariables:

@@ -46,7 +46,7 @@ class SumClient:
                 raise ProtocolError("phase", "no further request", "one") from None
         return self._last[1]
 
-    def _run(self, values_N: Integers) -> Generator[bytes, bytes, None]:
+    def _run(self, values_N: Integers) -> Generator[bytes, bytes]:
         self._start((yield b""))
         keys = self._keys
         me = self._number

@@ -87,7 +87,7 @@ class Forks:
                     request.send(fork.connection)
                     future.set_result(Packed.receive(fork.connection))
                     continue
-                except (EOFError, OSError, MemoryError, RuntimeError):
+                except EOFError, OSError, MemoryError, RuntimeError:
                     exit_code = self._collect(fork)
             future.set_result(exit_code)
         if exit_code is None:
