@@ -23,7 +23,7 @@ from coterie.llm.post_training.prompts import Prompt
 from coterie.llm.post_training.samples import Sample
 from coterie.llm.post_training.user_functions import Scores
 from coterie.runs.log import events
-from coterie.stages.concurrency import Result, cancel
+from coterie.stages.concurrency import cancel
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.post_training.generators import Generators, GeneratorSteps, Lease
 from coterie.stages.post_training.online_task import OnlineTask
@@ -186,7 +186,7 @@ class OnlineFeed(Feed):
     async def _judge_when_complete(self, leases: Sequence[Lease]) -> Judged:
         return await self.judge(await _results(leases), leases[0].due)
 
-    async def _wait(self, work: Awaitable[Result], leases: Sequence[Lease]) -> Result:
+    async def _wait[Result](self, work: Awaitable[Result], leases: Sequence[Lease]) -> Result:
         """Wait for work that needs these leases, unless the user or an error stops the run."""
         self._generators.awaited, task = leases, asyncio.ensure_future(work)
         self._generators.changed.set()

@@ -20,7 +20,7 @@ from coterie.errors import CheckpointError, NonFiniteError, TrainingError
 from coterie.llm.models.seeds import named_seed, private_random_state
 from coterie.machine.compute.precision import FLOAT16_REMEDY
 from coterie.runs.log import events
-from coterie.stages.concurrency import Result, cancel
+from coterie.stages.concurrency import cancel
 from coterie.stages.pool import StageFailed
 from coterie.stages.training.codecs import EXACT
 from coterie.stages.training.compression import choose_codec
@@ -37,7 +37,8 @@ from coterie.transport.data.calls import CallLost
 SNAPSHOT_FRACTION = 0.03  # of the training time, during which a snapshot is in transit
 MAX_LOSSES_IN_A_ROW = 10
 
-Operation = Callable[[Pipelines, int], Awaitable[Result]]  # also gets the tokens of a micro-batch
+# An operation also gets the tokens of a micro-batch.
+type Operation[Result] = Callable[[Pipelines, int], Awaitable[Result]]
 
 
 @dataclass(frozen=True)
@@ -118,7 +119,7 @@ class SplitLearner:
         self._codec = None
         return await self.run(score)
 
-    async def run(self, operation: Operation[Result]) -> Result:
+    async def run[Result](self, operation: Operation[Result]) -> Result:
         """Run an operation that changes no weights. It is repeated if an agent is lost."""
         return await self._surviving(lambda pipelines: operation(pipelines, self._micro_tokens))
 
@@ -229,7 +230,9 @@ class SplitLearner:
         self.snapshot_s = self.snapshot_pause_s = snapshot.seconds
         return state
 
-    async def _surviving(self, operation: Callable[[Pipelines], Awaitable[Result]]) -> Result:
+    async def _surviving[Result](
+        self, operation: Callable[[Pipelines], Awaitable[Result]]
+    ) -> Result:
         """Run an operation on the current state, and repeat it if an agent is lost or fails.
 
         An error that occurs twice belongs to the job and not to a machine, so it is raised.
