@@ -51,6 +51,6 @@ class SendRecv:
     vector_N: Tensor
 
 
-type CollectiveOp = AllReduce | AllGather | AllToAll | SendRecv
+CollectiveOp = AllReduce | AllGather | AllToAll | SendRecv  # `isinstance` rejects a `type` alias.
 T = TypeVar("T")
 Collective = Generator[CollectiveOp, Any, T]
