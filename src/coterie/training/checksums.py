@@ -13,7 +13,6 @@ import hashlib
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -25,7 +24,6 @@ BLOCK = 1 << 10
 FACTOR_BITS = 21  # With 32 bits of a value and 10 of the block's size, a sum fits into 63.
 CPU_SLAB, GPU_SLAB = 1 << 17, 1 << 22  # values at a time; a CPU's slab fits its cache
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int32}
-_Key = TypeVar("_Key")
 
 
 class Checksums:
@@ -67,7 +65,7 @@ class Checksums:
         return checksums
 
 
-def checksums_by_key[Key](tensors: Mapping[_Key, Tensor]) -> dict[_Key, bytes]:
+def checksums_by_key[Key](tensors: Mapping[Key, Tensor]) -> dict[Key, bytes]:
     """Return a checksum of the shape and the values of each tensor, which reveals any change."""
     pairs = zip(tensors.items(), Checksums([*tensors.values()]).read(), strict=True)
     return {key: f"{each.shape}".encode() + checksum for (key, each), checksum in pairs}

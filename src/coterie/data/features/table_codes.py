@@ -102,7 +102,8 @@ def _codes(values: Any, column: ColumnSpec) -> Iterator[NDArray[Any]]:
 
 
 def _positions(values_S: NDArray[Any], edges: Sequence[float]) -> NDArray[Any]:
-    return np.where(np.isnan(values_S), MISSING, np.interp(values_S, edges, range(len(edges))))
+    positions_S = np.interp(values_S, edges, range(len(edges)))
+    return np.asarray(np.where(np.isnan(values_S), MISSING, positions_S))
 
 
 def _tokens(

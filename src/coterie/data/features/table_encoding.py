@@ -172,7 +172,7 @@ def _note_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -
         if len(rows := np.flatnonzero((values_S < low - margin) | (values_S > high + margin))):
             notes.append(
                 f"The column {name} has {values_S[rows[0]]:.12g} in {table.row_word} "
-                f"{table.line_numbers[rows[0]]}, but its bins range from {low:.12g} to "
+                f"{table.line_numbers[int(rows[0])]}, but its bins range from {low:.12g} to "
                 f"{high:.12g}. The model reads numbers outside this range as its nearest edge."
             )
     for column in filter(_lists_ids, columns):

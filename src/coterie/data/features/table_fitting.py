@@ -183,7 +183,7 @@ def fit_table(
 def _examined_rows(fitted: FittedTable, is_held_S: NDArray[Any]) -> NDArray[Any]:
     """Return the training rows without duplicates."""
     is_copy_S = fitted.split.kind != "random" and fitted.labelled.is_repeat_S
-    return fitted.labelled.rows_S[~(is_held_S | is_copy_S)]
+    return np.asarray(fitted.labelled.rows_S[~(is_held_S | is_copy_S)])
 
 
 def _type_ids(

@@ -166,7 +166,7 @@ class LabelledRows:
                 f"A split by time needs a time in every row, but the column {name} has "
                 f"{locate(self.table, name, missing[0])}. Fill it in, or remove the row."
             )
-        return times_S
+        return np.asarray(times_S)
 
     def fit_split(self, wanted: Split, has_text: bool) -> Split:
         """Split at random if equal inputs are separate observations, as with a few categories."""

@@ -40,7 +40,7 @@ def split_images(
     """
     samples = _samples(images)
     firsts = np.unique(samples.keys_S, return_index=True)[1]
-    if len({images[first].label for first in firsts}) == len(firsts):
+    if len({images[first].label for first in firsts.tolist()}) == len(firsts):
         raise JobError(TOO_FEW)
     if groups:
         samples = samples.grouped(join_groups(find_groups(samples.keys_S.tolist()), groups.names))

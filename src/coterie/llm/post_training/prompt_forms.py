@@ -58,7 +58,7 @@ def parse_questions(place: str, record: object, options: ChatOptions) -> Iterato
     spent = {name, *RESPONSES}.difference(map(field_name, columns.values()))
     asked = {n: value for n, value in fields.items() if n not in spent}
     known = (*PROMPTS, *CONVERSATIONS, "text")
-    if asked.keys().isdisjoint(known) and columns.keys().isdisjoint(known):
+    if not any(each in asked or each in columns for each in known):
         columns["prompt"] = _problem(fields)
     options = replace(options, columns=columns)
     if not name and ("messages" in columns or asked.keys() & CONVERSATIONS):

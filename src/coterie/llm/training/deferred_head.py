@@ -34,8 +34,8 @@ def label_logits(model: nn.Module, arguments: Mapping[str, Any], positions_L: Te
     if accepts(model, "logits_to_keep"):
         logits: Tensor = model(**arguments, logits_to_keep=positions_L).logits
         return logits
-    logits = model(**arguments).logits
-    return logits[:, positions_L]
+    all_logits: Tensor = model(**arguments).logits
+    return all_logits[:, positions_L]
 
 
 def run_to_head(

@@ -138,7 +138,7 @@ class Results:
         for start, part in self.parts() if model.logits or model.max_response_tokens else ():
             num_cut += [*part.outputs.get(FINISH_REASON, ())].count("length")
             tops = [part.outputs[name].max(axis=1) for name in model.logits & {*part.outputs}]
-            if tops and len(rows := np.flatnonzero(~np.isfinite(tops).all(axis=0))):
+            if tops and len(rows := np.flatnonzero(~np.isfinite(np.stack(tops)).all(axis=0))):
                 first = first if num_undecided else start + int(rows[0])
                 num_undecided += len(rows)
         if num_cut:

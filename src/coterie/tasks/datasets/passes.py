@@ -86,7 +86,7 @@ def seeded_rng(*seed_parts: int) -> Iterator[None]:
     seeds = np.random.SeedSequence(seed_parts).generate_state(2)
     saved_states = get_rng_states()
     torch.default_generator.manual_seed(int(seeds[0]))
-    seed_python_states(seeds[1], int(seeds[0]))
+    seed_python_states(int(seeds[1]), int(seeds[0]))
     try:
         yield
     finally:

@@ -299,7 +299,7 @@ class SingleEnvironments:
                     if hasattr(given[1], "__len__") and np.size(given[1]) > 1:
                         raise _UnfitResult(SEVERAL_REWARDS)
                     observation, rewards_K[at], terminated_K[at], truncated_K[at], info = given
-                    self._observe(index, observation, info, rewards_K[at])
+                    self._observe(index, observation, info, float(rewards_K[at]))
                 except Exception as error:  # raised by the user's code
                     self._discard(index, "step", error)
                     rewards_K[at] = 0.0

@@ -54,7 +54,8 @@ def guard_outward_calls(
 
     handlers: dict[Calls | str, Handler] = {
         "http.client.send": send,
-        **dict.fromkeys(("subprocess.Popen", "os.system"), start_program),
+        "subprocess.Popen": start_program,
+        "os.system": start_program,
     }
     stack = intercept(Policy.PROTECT, handlers)
 
