@@ -88,12 +88,13 @@ def pretrained_classifier(source: str, classes: Sequence[str], is_pretrained: bo
         )
     # Half precision would round small updates away, and is very slow on most CPUs.
     options = {"config": config, "dtype": torch.float32, "trust_remote_code": False}
-    model: nn.Module
     if not is_pretrained:
         with pretrained_errors(source):
-            model = build_model(transformers.AutoModelForImageClassification, **options)
-        return model
-    model = load_model(source, "AutoModelForImageClassification", new_weights=_new_head, **options)
+            fresh: nn.Module = build_model(transformers.AutoModelForImageClassification, **options)
+        return fresh
+    model: nn.Module = load_model(
+        source, "AutoModelForImageClassification", new_weights=_new_head, **options
+    )
     *_, head = (part for part in model.modules() if isinstance(part, nn.Linear | nn.Conv2d))
     if len(head.weight) == len(classes):
         _start_at_zero(head)

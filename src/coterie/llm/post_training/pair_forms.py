@@ -116,7 +116,9 @@ def _side(
     place: str, fields: Mapping[str, Any], value: Any, options: ChatOptions
 ) -> tuple[Chat, list[str]]:
     """Read a record as if it had only one of its responses."""
-    columns = {r: n for r, n in options.columns.items() if r not in ("chosen", "rejected")}
+    columns = {**options.columns}
+    columns.pop("chosen", None)
+    columns.pop("rejected", None)
     is_message = are_messages([parsed := parse_cell(value)])
     value = [parsed] if is_message else messages_in_cell(value, options.data_version)
     named = [field_name(columns[role]) for role in ("prompt", "messages") if role in columns]
