@@ -228,7 +228,9 @@ def test_a_step_on_two_agents_costs_little_more_than_a_plain_one(gpu, desk, kind
     for steps in agents:
         # Checkpoints and measurements fall between some of the steps.
         usual = sorted(steps, key=lambda step: (step.waits, step.launches))[2]
-        assert usual.waits <= 10, usual.places
+        # A script's agents also read the outputs of its model, and a checksum of the inputs.
+        max_waits = (10 if "int8" in strategy else 9) + (0 if kind == "job" else 2)
+        assert usual.waits <= max_waits, usual.places
         assert usual.launches <= 1.2 * expected
         limit_bytes = (0.3 if "int8" in strategy else 1.01) * GRADIENT_BYTES
         assert usual.to_host_bytes <= limit_bytes

@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
+from coterie.machine.compute.host_copies import copy_from_host
 from coterie.scripts.user_loop.calls.rows import OwnRows
 from coterie.scripts.user_loop.losses.autograd_graph import StandardLoss
 
@@ -185,7 +186,9 @@ class _Gathered(torch.autograd.Function):
     def forward(ctx: Any, own: Tensor, whole: Tensor, route: _Route) -> Tensor:
         ctx.route = route
         ctx.own_shape = own.shape
-        return whole.to(own, copy=True)
+        result = torch.empty_like(whole, dtype=own.dtype, device=own.device)
+        copy_from_host(result, whole.to(own.dtype))  # `to` would wait for the device.
+        return result
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
