@@ -5,6 +5,7 @@ Most connections here are plain sockets that start with the signature of ZeroMQ.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import select
@@ -383,3 +384,14 @@ def test_a_wrong_key_is_refused_through_a_port_forwarder(relay: Relay) -> None:
     relay.ann.close()
     with pytest.raises(Aborted, match=r"refused this agent's key|another server"):
         relay.make_peer(OTHER).receive_message("c", timeout_s=DEADLINE_S)
+
+
+def test_the_callbacks_of_cancelled_copies_run_before_their_sockets_may_close() -> None:
+    async def cancel_one() -> int:
+        ended = []
+        copy = asyncio.get_running_loop().create_future()
+        copy.add_done_callback(ended.append)
+        await port_forwarder.cancel_all(copy)
+        return len(ended)
+
+    assert asyncio.run(cancel_one()) == 1

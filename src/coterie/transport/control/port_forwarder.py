@@ -380,10 +380,11 @@ class _OneWayCopy:
 
 
 async def cancel_all(*futures: asyncio.Future[None]) -> None:
-    """Cancel the futures, and wait until all of them have ended."""
+    """Cancel the futures, and wait until all of them have ended and their callbacks have run."""
     for future in futures:
         future.cancel()
     await asyncio.gather(*futures, return_exceptions=True)
+    await asyncio.sleep(0)  # `gather` returns at once if the futures have already ended.
 
 
 def server_port(address: str) -> int:
