@@ -6,7 +6,6 @@ Legend of shape suffixes: S samples, F features, C classes, O outputs.
 from __future__ import annotations
 
 import functools
-import inspect
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -23,6 +22,7 @@ from coterie.config.installed import install_command
 from coterie.errors import CoterieError, JobError, TrainingError
 from coterie.launch.train import train
 from coterie.machine.compute.torch_device import fork_random_state
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.tasks.datasets import arrays
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.supervised import Criterion, Supervised
@@ -249,7 +249,7 @@ def _module_or_factory(
     """Return the module, or a function without arguments that creates one for this data."""
     if isinstance(module, nn.Module):
         return module
-    parameters = inspect.signature(module).parameters
+    parameters = signature_of(module).parameters
     if not {"num_inputs", "num_outputs"} <= parameters.keys():
         raise JobError(
             "`module` must be a module or a function of `num_inputs` and `num_outputs`, but it "

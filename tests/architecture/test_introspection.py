@@ -39,10 +39,8 @@ USERS = {
         "scripts.ranks.restore.loops",
         "scripts.user_loop.losses.outer_values",
         "scripts.user_loop.state.carried_variables",
-        "scripts.user_loop.state.index_shift",
-        "scripts.user_loop.state.muted_code",
+        "scripts.user_loop.state.control_flow",
         "scripts.user_loop.state.replayed_variables",
-        "scripts.user_loop.state.script_variables",
         "training.optimizer_state",
         "training.state_guard",
     },
@@ -92,3 +90,9 @@ def test_only_the_listed_modules_inspect_code(kind):
     found = {dotted(m).removeprefix("coterie.") for m in MODULES if signs(m) & SIGNS[kind]}
     assert found - USERS[kind] == set(), "Measure what the code does, or let the user declare it."
     assert USERS[kind] - found == set(), "Remove these modules from the list."
+
+
+@pytest.mark.smoke
+def test_signatures_are_read_in_one_place():
+    found = {dotted(each) for each in MODULES if "inspect.signature" in signs(each)}
+    assert found == {"coterie.machine.dependencies.signatures"}, "Call `signature_of`."

@@ -2,6 +2,7 @@
 
 import atexit
 import functools
+import multiprocessing
 import sys
 import threading
 from datetime import timedelta
@@ -261,6 +262,14 @@ def interpreter(module, _):
     command, options = module._for_windows(["venv"], False, {"env": {"A": "1"}})
     started = command[0], options["env"].get("__PYVENV_LAUNCHER__")
     assert started in (("real", "venv"), ("venv", None))
+
+
+def start_method(module, _):
+    default = multiprocessing.context.DefaultContext(multiprocessing.get_context("spawn"))
+    module.multiprocessing = default
+    module.fork_by_default()
+    assert default.get_start_method(allow_none=True) is None  # The user can still choose.
+    assert default.get_start_method() in ("fork", "spawn")
 
 
 def process_exit(module, monkeypatch):

@@ -5,9 +5,11 @@ import os
 import pickle
 import re
 import shutil
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
+from types import ModuleType
 from unittest.mock import Mock
 
 import numpy as np
@@ -58,6 +60,9 @@ WRITERS = {
     "open": with_open,
     "pathlib": lambda path: path.write_text("new"),
     "copy": lambda path: shutil.copyfile(__file__, path),
+    "copy2": lambda path: shutil.copy2(__file__, path),
+    "pathlib-copy": lambda path: Path(__file__).copy(path),
+    "pathlib-move": lambda path: Path(__file__).copy("out/next").move(path),
     "rename": with_rename,
     "numpy": lambda path: np.save(path, 1),
     "file-object": with_file_object,
@@ -280,3 +285,18 @@ def test_the_manual_lists_the_replaced_functions():
     cells = "".join(re.findall(r"^\|(.*?)\|", section, re.MULTILINE))
     names = {name.replace(":", ".") for calls in Calls for name in calls.value}
     assert set(re.findall("`(.*?)`", cells)) == {"open", *names}
+
+
+def test_the_native_copy_of_windows_passes_the_policies(policies, monkeypatch):
+    windows = ModuleType("_winapi")
+    windows.CopyFile2 = native = lambda source, target, flags: pytest.fail("It opens no file.")
+    monkeypatch.setitem(sys.modules, "_winapi", windows)
+    monkeypatch.setattr(shutil, "_winapi", windows)
+    windows.COPY_FILE_ALLOW_DECRYPTED_DESTINATION = 8
+    with Policies() as own:
+        own.protect()
+        shutil.copy2(__file__, BEST)
+        shutil.copy2(__file__, "out/new")
+    assert BEST.read_bytes() == OLD
+    assert Path("out/new").read_bytes() == Path(__file__).read_bytes()
+    assert windows.CopyFile2 is native

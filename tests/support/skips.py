@@ -13,6 +13,7 @@ LASTING_REASONS = (
     r"PyTorch has a GPU",
     r"This CPU cannot imitate an older one",
     r"this build of torch has no float16 kernel",
+    r"needs Python 3\.15",  # The session `newest` runs these tests.
     r"This version of \S+ has no ",
     r"The script has no guard for `__main__`",
     r"transformers cannot run a tiny one on text: (?!ImportError|ModuleNotFoundError)",

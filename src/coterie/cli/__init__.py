@@ -27,6 +27,7 @@ from coterie.machine.console.standard_streams import set_up_text_streams
 from coterie.machine.dependencies.torch_import import allow_cpu_fallback, request_huge_pages
 from coterie.machine.processes.activity_meter import is_overloaded
 from coterie.machine.processes.signals import receive_signals
+from coterie.machine.processes.start_method import fork_by_default
 
 app = typer.Typer(
     cls=Group,
@@ -45,6 +46,7 @@ def main() -> None:
     _let_threads_sleep_if_busy()
     request_huge_pages()
     allow_cpu_fallback()
+    fork_by_default()
     try:
         app(prog_name="coterie")
     except SystemExit as system_exit:

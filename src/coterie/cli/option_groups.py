@@ -8,6 +8,8 @@ from dataclasses import fields
 from functools import wraps
 from typing import Any, get_type_hints
 
+from coterie.machine.dependencies.signatures import signature_of
+
 Command = Callable[..., None]
 
 # Commands accept both spellings of these options, and their help shows the first.
@@ -42,7 +44,7 @@ def expand_options(options_class: type[Any]) -> Callable[[Command], Command]:
             command(**{group_name: group}, **given)
 
         parameters: list[inspect.Parameter] = []
-        for parameter in inspect.signature(command).parameters.values():
+        for parameter in signature_of(command).parameters.values():
             if parameter.name == group_name:
                 parameters += _option_parameters(options_class, option_types)
             else:

@@ -193,6 +193,8 @@ def _imported_packages(job: Job) -> Iterator[tuple[str, str]]:
 
 def _imported(node: ast.stmt) -> list[str]:
     """Return the packages that a top-level statement imports unconditionally."""
+    if getattr(node, "is_lazy", False):  # Python 3.15 imports it only if it is used.
+        return []
     if isinstance(node, ast.Import):
         return [alias.name.partition(".")[0] for alias in node.names]
     if isinstance(node, ast.ImportFrom) and not node.level and node.module:

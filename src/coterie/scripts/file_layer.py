@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import builtins
 import os
+import shutil
 import sys
 import threading
 from collections.abc import Callable, Mapping
@@ -19,6 +20,7 @@ from coterie.machine.dependencies.import_hooks import after_import
 from coterie.machine.dependencies.patching import patched
 
 Handler = Callable[..., Any]
+COPY_FILE_COPY_SYMLINK = 0x800  # a flag of Windows
 
 
 class Policy(IntEnum):
@@ -118,11 +120,20 @@ def _patch(name: str, stack: ExitStack, module: Any) -> None:
         others = [builtins] if name in Calls.OPEN.value else []
         original = getattr(owner, attribute)
         stack.enter_context(patched(owner, attribute, partial(call, name), *others))
+        if name in Calls.OPEN.value and hasattr(windows := sys.modules.get("_winapi"), "CopyFile2"):
+            stack.enter_context(patched(windows, "CopyFile2", _copy_with_open))
         # `shutil` skips a function that these sets lack.
         for known in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
             if owner is os and original in known:
                 known.add(replacement := getattr(owner, attribute))
                 stack.callback(known.discard, replacement)
+
+
+def _copy_with_open(_: Handler, source: str, target: str, flags: int) -> None:
+    """Replace the native copy that `shutil.copy2` and `Path.copy` use on Windows."""
+    follows_links = not flags & COPY_FILE_COPY_SYMLINK
+    shutil.copyfile(source, target, follow_symlinks=follows_links)
+    shutil.copystat(source, target, follow_symlinks=follows_links)
 
 
 def _call(name: str, function: Handler, /, *args: Any, **options: Any) -> Any:

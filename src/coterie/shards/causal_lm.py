@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import functools
 import gc
-import inspect
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -29,6 +28,7 @@ from coterie.llm.training.chunked_loss import chunked_loss
 from coterie.llm.training.loss import autocast
 from coterie.llm.training.step_memory import chunk_tokens
 from coterie.machine.compute.torch_device import avoid_cudnn_attention
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.dependencies.torch_modules import base_model
 from coterie.model_split import Shard
 from coterie.shards.columns import BASE, PROBE_TOKENS, Columns
@@ -90,7 +90,7 @@ class CausalShard:
         self.can_pack = is_packed(model)
         self._num_blocks = len(all_blocks)
         self._base: Any = base_model(model)
-        self._arguments = inspect.signature(self._base.forward).parameters
+        self._arguments = signature_of(self._base.forward).parameters
         self._cache_name = cache_name(self._base) or "cache"
         self._trained_ends = [t for t in own_tensors(model, all_blocks, ENDS) if t.requires_grad]
         embeddings = model.get_input_embeddings().weight

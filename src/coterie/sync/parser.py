@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import ast
 import functools
-import inspect
 from collections.abc import Callable, Mapping
 from difflib import get_close_matches
 
 from coterie.errors import StrategyError
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.migrations.strategies import migrate_strategy
 from coterie.sync.recipes import RECIPE_NAMES, RECIPES, TRANSFORMS
 from coterie.sync.strategy import Strategy
@@ -93,7 +93,7 @@ def _evaluate(node: ast.expr, functions: Mapping[str, Callable[..., object]], te
     function = functions[node.func.id]
     arguments = [_evaluate(argument, functions, text) for argument in node.args]
     keywords = {str(k.arg): _evaluate(k.value, functions, text) for k in node.keywords}
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     try:
         bound = signature.bind(*arguments, **keywords)
     except TypeError as error:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import inspect
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,6 +18,7 @@ from torch.optim import Optimizer
 
 from coterie.errors import JobError
 from coterie.machine.dependencies.private_names import missing_error, require, resolve
+from coterie.machine.dependencies.signatures import signature_of
 
 GLOBAL_STATE = "keras.src.backend.common.global_state"
 GLOBAL_GENERATOR = "global_seed_generator"  # its key in Keras's global state
@@ -59,7 +59,7 @@ class KerasNet(nn.Module):
                 "an Input, or call it on a batch first."
             )
         self.__dict__["keras"] = model  # a submodule would list the parameters twice
-        self._takes_training = "training" in inspect.signature(model.call).parameters
+        self._takes_training = "training" in signature_of(model.call).parameters
         trained = (require("keras", layer, "_trainable_variables") for layer in layers)
         trained_ids = {id(weight) for weights in trained for weight in weights}
         for name, weight in zip(weight_names(model.weights), model.weights, strict=True):

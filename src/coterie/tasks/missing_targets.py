@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.utils.data import Subset, TensorDataset
 
 from coterie.errors import JobError
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.tasks.multi_task.tables import TableColumn
 
 Loss = Callable[[Any, Any], Tensor]
@@ -47,7 +48,7 @@ def unreduced_loss(loss: Loss, target: Tensor) -> Loss | None:
         vars(unreduced)["reduction"] = "none"
         loss = unreduced
     elif inspect.isfunction(loss) or isinstance(loss, partial):
-        if "reduction" not in inspect.signature(loss).parameters:
+        if "reduction" not in signature_of(loss).parameters:
             return None
         reducible: Callable[..., Tensor] = loss
         loss = partial(reducible, reduction="none")

@@ -6,7 +6,6 @@ of an embedding.
 
 from __future__ import annotations
 
-import inspect
 import math
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
@@ -25,6 +24,7 @@ from coterie.data.pretrained.task_model import locate_version
 from coterie.data.pretrained.whole_model import build_model, load_model
 from coterie.errors import JobError
 from coterie.machine.compute.torch_device import move_tensor
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.table_factors import Factors
 from coterie.tasks.text_groups import encode_texts, text_lengths, without_padding
@@ -160,7 +160,7 @@ def load_encoder(
     else:
         with pretrained_errors(source):
             encoder = build_model(transformers.AutoModel, **options)
-    if "add_pooling_layer" in inspect.signature(type(encoder)).parameters:
+    if "add_pooling_layer" in signature_of(type(encoder)).parameters:
         encoder.pooler = None
     return encoder
 

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from coterie.machine.dependencies.newer_types import FROZEN_DICTS
 from coterie.machine.dependencies.torch_internals import uncompiled
 from coterie.training.checksums import digest_of
 from coterie.training.serialization import bytes_of
@@ -75,6 +76,8 @@ def _parts(value: object) -> list[object]:
         return [uncompiled(value)]  # The wrapper holds memory addresses.
     if isinstance(value, dict):
         return [*dict.values(value)]
+    if isinstance(value, FROZEN_DICTS):
+        return [*value.values()]
     if isinstance(value, list | tuple | set | frozenset | deque):
         return [*value]
     is_function = isroutine(value) and not isinstance(value, partial)

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from coterie.errors import CheckpointError, JobError
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.tasks.hooks import Progress
 
 COUNTS = ("num_steps", "data_epoch", "num_epoch_steps")
@@ -88,7 +89,7 @@ def step_with_closure(optimizer: Optimizer, closure: Callable[[], float]) -> Non
 
 def needs_closure(optimizer: Optimizer) -> bool:
     """Return whether an optimizer evaluates the loss several times per step, as LBFGS does."""
-    closure = inspect.signature(optimizer.step).parameters.get("closure")
+    closure = signature_of(optimizer.step).parameters.get("closure")
     return closure is not None and closure.default is inspect.Parameter.empty
 
 

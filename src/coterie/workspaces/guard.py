@@ -39,7 +39,7 @@ def guard_missing_files(location: Location) -> None:
             _is_own_call.set(args[0])
         elif event == "os.scandir":
             _check(location, args[0] or ".", event)
-        elif event == "open" and not args[2] & os.O_TRUNC:
+        elif event == "_winapi.CopyFile2" or (event == "open" and not args[2] & os.O_TRUNC):
             _check(location, args[0], event)
 
     os.stat = watch(os.stat)

@@ -100,7 +100,9 @@ def look_at(folder):
         "last": last,
         "exists": [os.path.exists(folder / "last.pt"), (folder / "step-2").is_dir()],
         "names": sorted(os.listdir(folder)),
-        "matches": sorted(each.name for each in folder.glob("step-*")),
+        "paths": sorted(folder.iterdir()),
+        "matches": sorted(folder.glob("step-*")),
+        "info": (folder / "step-2").info.exists(),
         "steps": {Path(each).parent.name: Path(each).read_text() for each in found},
         "weights": [torch.load(each) for each in folder.glob("*.bin")],
     }

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import inspect
 import logging
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -24,6 +23,7 @@ from coterie.data.pretrained.prefetch import load_patiently, prefetch
 from coterie.errors import JobError
 from coterie.machine.compute.torch_device import avoid_cudnn_attention, fork_random_state
 from coterie.machine.dependencies.hub_kernels import check_needs_no_hub_kernel, without_hub_kernels
+from coterie.machine.dependencies.signatures import signature_of
 
 # Published files often omit counters and indices, which a model computes itself.
 COMPUTED = (".num_batches_tracked", ".position_ids", ".relative_position_index")
@@ -144,11 +144,7 @@ def _check_dequantized(model: Any, source: str | Path, unused: Collection[str]) 
 def _without_optional(model: Any, missing: set[str]) -> set[str]:
     """Remove or zero the missing weights that predictions do not need, and return the others."""
     pooler = {name for name in model.state_dict() if name.startswith("pooler.")}
-    if (
-        pooler
-        and pooler <= missing
-        and "add_pooling_layer" in inspect.signature(type(model)).parameters
-    ):
+    if pooler and pooler <= missing and "add_pooling_layer" in signature_of(type(model)).parameters:
         model.pooler, missing = None, missing - pooler
     for name, parameter in model.named_parameters():
         if name in missing and f".{name}".endswith(MASK_EMBEDDINGS):

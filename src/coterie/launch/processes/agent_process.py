@@ -75,6 +75,7 @@ from coterie.machine.limits.input_workers import limit_input_workers
 from coterie.machine.limits.resources import granted_cores
 from coterie.machine.network.addresses import address_towards, format_host_port
 from coterie.machine.processes.parent_process import ProcessWatchdog
+from coterie.machine.processes.start_method import fork_by_default
 from coterie.runs.folder.parent import START_FILES
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
 from coterie.runs.limits import INTERRUPTED
@@ -582,6 +583,7 @@ def main(
     With `num_threads` of 0, it uses one thread for each core of its CPU quota, which torch ignores.
     """
     _configure_torch(num_threads)
+    fork_by_default()
     if location := Location.current():
         guard_missing_files(location)
         observe_job(is_agent=True)
@@ -604,6 +606,7 @@ def run_spare(
     without one, the spare was not needed.
     """
     _configure_torch(num_threads)
+    fork_by_default()
 
     def take_over() -> str:
         learner = _build_learner(load_job(job))

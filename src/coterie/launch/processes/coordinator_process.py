@@ -61,6 +61,7 @@ from coterie.machine.processes.fork_client import ForkServer
 from coterie.machine.processes.parent_process import ProcessWatchdog, die_with_parent
 from coterie.machine.processes.python_command import allow_imports_from_working_folder
 from coterie.machine.processes.signals import drain, receive_signals, wake_on_signals
+from coterie.machine.processes.start_method import fork_by_default
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.best_weights import known_value
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
@@ -687,6 +688,7 @@ def main(
     agents that held the model were lost, and the run then continues from its last checkpoint.
     """
     share_lock(Path(run_folder))
+    fork_by_default()
     die_with_parent(int(launcher_pid), signal.SIGTERM)  # this signal saves the state first
     process = None
     try:

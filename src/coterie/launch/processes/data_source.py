@@ -27,6 +27,7 @@ from coterie.machine.dependencies.torch_import import reuse_freed_memory
 from coterie.machine.limits.resources import granted_cores
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.python_command import allow_imports_from_working_folder
+from coterie.machine.processes.start_method import fork_by_default
 from coterie.scripts.user_loop.api import current_agent
 from coterie.scripts.user_loop.main_module import as_main
 from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
@@ -141,6 +142,7 @@ def main(job_file: str, coordinator_pid: str, has_socket: str = "") -> None:
     """Load the data, and serve it until the coordinator ends."""
     die_with_parent(int(coordinator_pid))
     allow_imports_from_working_folder()
+    fork_by_default()
     for number in (signal.SIGINT, signal.SIGTERM):  # Agents need samples for their last steps.
         signal.signal(number, lambda *_: None)
     requests = take_input()

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 import difflib
-import inspect
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -25,6 +24,7 @@ from coterie.llm.chat.chat_template import (
     ChatTemplate,
 )
 from coterie.llm.chat.tool_calls import PROBE_CALL, PROBE_TOOL
+from coterie.machine.dependencies.signatures import signature_of
 
 Options = Mapping[str, OptionValue]
 
@@ -181,7 +181,7 @@ def _refusal(template: ChatTemplate) -> str:
 
 def _names(tokenizer: Any) -> list[str]:
     """Return the names in the template that a caller can set. Only rendering tells what they do."""
-    taken = {*inspect.signature(tokenizer.apply_chat_template).parameters, *_GLOBALS, SYSTEM_PROMPT}
+    taken = {*signature_of(tokenizer.apply_chat_template).parameters, *_GLOBALS, SYSTEM_PROMPT}
     return sorted(_lexemes(tokenizer, "name") - taken - tokenizer.special_tokens_map.keys())
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import importlib.metadata
 import importlib.util
-import inspect
 import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -18,6 +17,7 @@ from pydantic import TypeAdapter
 import coterie
 from coterie.data.pretrained.weights import ModelSource
 from coterie.llm.quantization.quantized import quantization_of
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.files.records import digest, read_record, records_folder, write_record
 
 LIBRARIES = ("torch", "transformers", "peft")
@@ -36,7 +36,7 @@ def remembered[Probe: Callable[..., Any]](probe: Probe) -> Probe:
         folder = records_folder()
         if folder is None or not _is_described_by_config(source) or not _installed_code():
             return probe(source, *arguments, **options)
-        call = inspect.signature(probe).bind(source, *arguments, **options)
+        call = signature_of(probe).bind(source, *arguments, **options)
         call.apply_defaults()
         model = json.dumps(source.config, default=repr), source.model_version
         key = probe.__module__, probe.__name__, model, call.args[1:], _installed_code()

@@ -9,6 +9,7 @@ import math
 import numbers
 import statistics
 import sys
+from annotationlib import Format
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -23,6 +24,7 @@ from coterie.errors import JobError, quoted
 from coterie.llm.post_training.built_in_rewards import built_in, is_built_in
 from coterie.llm.post_training.caller_functions import offered
 from coterie.llm.post_training.user_calls import CallRunner, Outcome
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.dependencies.user_modules import path_before_libraries
 from coterie.machine.processes.signals import Overdue
 from coterie.tracebacks import describe_error
@@ -102,7 +104,7 @@ class UserCode:
         if (function := self._tools.get(name)) is None:
             return partial(_error_result, f"There is no tool named {name}.")
         try:
-            inspect.signature(_as_function(function)).bind(**arguments)
+            signature_of(_as_function(function)).bind(**arguments)
         except TypeError as error:
             return partial(_error_result, error)
         return partial(function, **arguments)
@@ -192,10 +194,10 @@ def _as_function(tool: Any) -> Any:
     while isinstance(inner, partial):
         inner = inner.func
     described = inner if hasattr(inner, "__name__") else type(inner).__call__
-    signature = inspect.signature(tool)
+    signature = signature_of(tool)
     bound = tool.keywords if isinstance(tool, partial) else {}
     free = {name: each for name, each in signature.parameters.items() if name not in bound}
-    hints = get_type_hints(described)
+    hints = get_type_hints(described, format=Format.FORWARDREF)
 
     def function() -> None: ...
 
@@ -224,7 +226,7 @@ def _arguments(responses: Responses, trainer_state: Mapping[str, Any]) -> dict[s
 
 
 def _accepted(function: Callable[..., Any], arguments: dict[str, Any]) -> dict[str, Any]:
-    parameters = inspect.signature(function).parameters
+    parameters = signature_of(function).parameters
     if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
         return arguments
     return {name: value for name, value in arguments.items() if name in parameters}

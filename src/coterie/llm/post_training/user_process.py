@@ -25,6 +25,7 @@ from coterie.machine.processes.child_process import describe_exit, kill_group, s
 from coterie.machine.processes.fork_safety import call_in_forked_children
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.python_command import module_command
+from coterie.machine.processes.start_method import fork_by_default
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.tracebacks import where_thread_stands
 
@@ -175,6 +176,7 @@ class UserProcess(UserChannel):
 def main(parent_pid: int) -> None:
     """Respond to requests until the parent closes the pipe."""
     die_with_parent(parent_pid)
+    fork_by_default()
     requests = os.fdopen(take_input(), "rb")
     responses = os.fdopen(take_output(), "wb")
     # A forked worker that kept the pipe open would hide a crash of this process.

@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 
 from coterie.errors import JobError
 from coterie.machine.dependencies.private_names import missing_error, require, resolve
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.dependencies.user_modules import is_user_module
 
 COMPILER = "torch._dynamo"
@@ -286,7 +287,7 @@ def wrap_group_creation(wrap: Callable[[Method], Method], parameters: Sequence[s
     c10d = torch.distributed.distributed_c10d
     name = "_new_process_group_helper"
     create = require("torch", c10d, name)
-    if missing := sorted({*parameters} - inspect.signature(create).parameters.keys()):
+    if missing := sorted({*parameters} - signature_of(create).parameters.keys()):
         raise missing_error("torch", f"{name}({', '.join(missing)})")
     setattr(c10d, name, wrap(create))
 

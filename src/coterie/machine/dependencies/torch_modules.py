@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import inspect
 import itertools
 from collections.abc import Iterator
 
 import torch
 from torch import nn
 
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.dependencies.torch_internals import uncompiled
 
 IGNORED = -100  # the label that losses ignore
@@ -28,7 +28,7 @@ def base_model(model: nn.Module) -> nn.Module:
 
 def accepts(module: nn.Module, name: str) -> bool:
     """Check whether the module's `forward` has an argument of this name."""
-    return name in inspect.signature(base_model(module).forward).parameters
+    return name in signature_of(base_model(module).forward).parameters
 
 
 def device_of(model: nn.Module) -> torch.device:

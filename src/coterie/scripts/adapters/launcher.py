@@ -19,6 +19,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.scripts.adapters.frameworks import on_framework, on_training
 from coterie.scripts.adapters.patching import (
     AdaptedScript,
@@ -121,7 +122,7 @@ def _on_training(_: str) -> None:
 def _init_process_group(
     script: AdaptedScript, original: Callable[..., Any], *args: Any, **options: Any
 ) -> Any:
-    world_size = inspect.signature(original).bind(*args, **options).arguments.get("world_size")
+    world_size = signature_of(original).bind(*args, **options).arguments.get("world_size")
     script.has_asked_for_rank = True
     if world_size != 1:
         reason = f"The script creates a process group at {script_place()}."

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from coterie.errors import JobError
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.scripts.adapters.lightning_fit import LightningFit
 from coterie.scripts.adapters.lightning_internals import combine_epoch_metrics, combine_step_metrics
 from coterie.scripts.adapters.lightning_progress import has_own_state
@@ -147,7 +148,7 @@ class FitHooks:
             raise real_ranks_needed("shared/second-training")
         if not module.automatic_optimization:
             raise real_ranks_needed("shared/manual", type(module).__name__)
-        if "dataloader_iter" in inspect.signature(module.training_step).parameters:
+        if "dataloader_iter" in signature_of(module.training_step).parameters:
             raise real_ranks_needed("shared/loader", "`dataloader_iter`")
         if _mentions(module.on_train_epoch_end, "all_gather"):
             raise real_ranks_needed("shared/gather", "`all_gather` in on_train_epoch_end")

@@ -37,6 +37,7 @@ from coterie.machine.processes.fork_safety import protect_forked_children
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.python_command import allow_imports_from_working_folder
 from coterie.machine.processes.signals import SIGKILL, send_signal
+from coterie.machine.processes.start_method import fork_by_default
 from coterie.runs.folder.written_files import WrittenFiles, key_of
 from coterie.scripts.adapters.reported_metrics import metrics_receiver, watch_metrics
 from coterie.scripts.folder_scan import FolderScan
@@ -81,6 +82,7 @@ def main() -> None:
         return
     setup = TypeAdapter(RankSetup).validate_json(line)
     die_with_parent(setup.agent_pid)
+    fork_by_default()
     link = AgentLink(requests, setup.reports)
     atexit.register(_report_end, link, os.getpid())  # It runs after the script's own handlers.
     try:

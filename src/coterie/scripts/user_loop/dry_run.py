@@ -6,7 +6,6 @@ dummy loss. Timings of the real loop soon replace these measurements.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -17,6 +16,7 @@ from torch.optim import Optimizer
 
 from coterie.agents.profiling.tensors import tensors_in
 from coterie.debug_log import log_fallback
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.dependencies.torch_internals import remove_user_hooks
 from coterie.scripts.user_loop.batches.drawn_batches import DrawnSamples
 from coterie.scripts.user_loop.batches.prefetch import fetch_batch
@@ -97,7 +97,7 @@ def outputs_of(model: nn.Module, data: Any) -> Any:
         return model(**data)
     if not isinstance(data, tuple | list):
         return model(data)
-    parameters = inspect.signature(model.forward).parameters.values()
+    parameters = signature_of(model.forward).parameters.values()
     required = [p for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD and p.default is p.empty]
     return model(*data[: max(1, len(required))])
 
@@ -118,7 +118,7 @@ def similar_optimizer(
     own_copies = [copy_of[key] for key in own_ids if key in copy_of]
     kind: Any = type(optimizer)
     try:
-        accepted = inspect.signature(kind).parameters  # AdamW has defaults that it does not take
+        accepted = signature_of(kind).parameters  # AdamW has defaults that it does not take
         options = {k: value for k, value in optimizer.defaults.items() if k in accepted}
         return kind(own_copies, **options)  # type: ignore[no-any-return]
     except Exception:  # its constructor takes other arguments

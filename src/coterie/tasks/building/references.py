@@ -23,6 +23,7 @@ from coterie.config.named_code import (
 from coterie.config.validation import is_quoted_number
 from coterie.errors import CoterieError, JobError, UserCodeError, quoted
 from coterie.machine.dependencies.own_modules import preferring_own_modules
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.dependencies.user_modules import path_before_libraries
 
 _REMEDIES = (
@@ -195,7 +196,7 @@ def _check_arguments(
     ref: CallableRef, target: Callable[..., Any], args: tuple[object, ...]
 ) -> None:
     try:
-        signature = inspect.signature(target)
+        signature = signature_of(target)
     except TypeError, ValueError:
         return  # a built-in without a signature: the call itself will fail
     try:

@@ -6,7 +6,6 @@ Legend: P players, W columns of the table, X action dimensions.
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -17,6 +16,7 @@ from numpy.typing import NDArray
 
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.tasks.environments.games import (
     ACTING,
     FIRST_SEEN,
@@ -252,7 +252,7 @@ class UnityCalls(ParallelCalls):
         return super().players()
 
     def reset(self, seed: int) -> Reports:
-        takes_seed = "seed" in inspect.signature(self.game.reset).parameters
+        takes_seed = "seed" in signature_of(self.game.reset).parameters
         given = self.game.reset(seed=seed) if takes_seed else self.game.reset()
         self._unfinished = set(self.game.agents)
         return self._reports(given[0] if isinstance(given, tuple) else given, {}, {})

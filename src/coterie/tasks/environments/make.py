@@ -13,6 +13,7 @@ from typing import Any
 from coterie.config.installed import require_package
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import CoterieError, JobError, quoted
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.tasks.environments.base import Environments
 from coterie.tasks.environments.cartpole import CartPole
 from coterie.tasks.environments.games import Players
@@ -163,7 +164,7 @@ def make_single(source: EnvironmentSource, **options: Any) -> Any:
         return gymnasium.make(source, **{"disable_env_checker": True, **options})
     if not options:
         return source()
-    known = inspect.signature(source).parameters
+    known = signature_of(source).parameters
     takes_any = any(each.kind is inspect.Parameter.VAR_KEYWORD for each in known.values())
     return source(**{key: value for key, value in options.items() if takes_any or key in known})
 

@@ -6,7 +6,6 @@ It also adapts the API of `gym` before 0.26, which the Unity ML-Agents wrappers 
 from __future__ import annotations
 
 import functools
-import inspect
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from numpy.typing import NDArray
 
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.tasks.environments.base import Spaces
 from coterie.tasks.environments.layouts import (
     Bounds,
@@ -57,7 +57,7 @@ def as_gymnasium_space(space: Any) -> Any:
 def with_gymnasium_calls(environment: Any) -> Any:
     """Wrap the environment in an adapter if its `reset` does not take a seed."""
     try:
-        inspect.signature(getattr(environment, "unwrapped", environment).reset).bind(seed=0)
+        signature_of(getattr(environment, "unwrapped", environment).reset).bind(seed=0)
     except TypeError:
         return OldGymAdapter(environment)
     except ValueError:  # compiled code has no signature

@@ -9,6 +9,7 @@ from typing import Any
 from torch import nn
 
 from coterie.errors import JobError
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.tasks.lightning.trainer_view import state_of
 
 CALLED_HOOKS = (
@@ -107,7 +108,7 @@ def _unsupported_parts(model: nn.Module) -> list[tuple[str, str]]:
     if not getattr(model, "automatic_optimization", True):
         found.append(("automatic_optimization = False", _STEP))
     training_step: Any = model.training_step
-    if "dataloader_iter" in inspect.signature(training_step).parameters:
+    if "dataloader_iter" in signature_of(training_step).parameters:
         found.append(("training_step(dataloader_iter)", "Coterie passes one batch at a time"))
     return found
 
@@ -119,5 +120,5 @@ def _lightning_base(model: nn.Module) -> type:
 
 
 def _takes_batch_idx(function: Callable[..., Any]) -> bool:
-    parameters = inspect.signature(function).parameters.values()
+    parameters = signature_of(function).parameters.values()
     return len(parameters) > 1 or any(p.kind is p.VAR_POSITIONAL for p in parameters)

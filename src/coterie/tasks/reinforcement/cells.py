@@ -5,13 +5,13 @@ Legend: B observations, S state size, T steps.
 
 from __future__ import annotations
 
-import inspect
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError, quoted
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.dependencies.torch_modules import eval_mode
 
 STATE_NAMES = ("state", "hidden", "hx")
@@ -25,7 +25,7 @@ def is_recurrent(module: nn.Module) -> bool:
     """
     if isinstance(module, torch.jit.ScriptModule):  # has no signature
         return False
-    return any(name in STATE_NAMES for name in inspect.signature(module.forward).parameters)
+    return any(name in STATE_NAMES for name in signature_of(module.forward).parameters)
 
 
 class Cell(nn.Module):

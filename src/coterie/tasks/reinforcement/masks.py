@@ -5,7 +5,6 @@ Legend: B observations, A discrete actions.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -13,6 +12,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+
+from coterie.machine.dependencies.signatures import signature_of
 
 FORBIDDEN_LOGIT = -1e9  # finite, because -inf would make the entropy NaN
 
@@ -59,7 +60,7 @@ def takes_mask(act: Act) -> bool:
     """Return whether a policy has a parameter `action_mask`."""
     function = act.forward if isinstance(act, torch.nn.Module) else act
     try:
-        return "action_mask" in inspect.signature(function).parameters
+        return "action_mask" in signature_of(function).parameters
     except ValueError:  # compiled code has no signature
         return False
 

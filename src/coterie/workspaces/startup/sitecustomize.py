@@ -170,6 +170,9 @@ class _Watcher:
         elif event in ("os.rename", "os.link", "os.symlink"):
             self._see(ABSENT, args[0] if event == "os.rename" else None)
             self._see(REPLACED, args[1])
+        elif event == "_winapi.CopyFile2":  # as in `shutil.copy2` and `Path.copy`
+            self._see(READ, args[0])
+            self._see(REPLACED, args[1])
         elif event == "os.remove" and args[1] == -1:
             self._see(ABSENT, args[0])
         elif event == "os.mkdir":

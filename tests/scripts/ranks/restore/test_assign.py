@@ -1,7 +1,9 @@
 """Captured changes give a restarted script the values and the aliases that it had."""
 
+import builtins
 import copy
 import random
+import sys
 from collections import Counter, defaultdict, deque
 from pathlib import Path
 from types import SimpleNamespace
@@ -119,3 +121,15 @@ def test_changes_in_a_container_that_is_too_large_are_reported():
         s.weights.update(dict.fromkeys(range(100), 2.0))
 
     restarted(lambda: {"weights": dict.fromkeys(range(9000), 1.0)}, train, lost=["weights"])
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
+def test_frozen_dicts_are_restored():
+    frozen = builtins.frozendict
+
+    def train(s):
+        s.best, s.last = frozen(loss=0.5), frozen(step=3)
+        s.logs["losses"].append(0.5)
+
+    first, second = restarted(lambda: {"best": frozen(loss=9.0), "logs": frozen(losses=[])}, train)
+    assert repr(sorted(vars(second).items())) == repr(sorted(vars(first).items()))

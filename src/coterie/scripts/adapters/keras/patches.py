@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import sys
 import tempfile
 from collections.abc import Callable
@@ -12,6 +11,7 @@ from typing import Any
 
 from coterie.config.support import unsupported
 from coterie.errors import JobError
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.files.atomic_file import replace_file
 from coterie.scripts.adapters.keras.failures import offer_plain_run
 from coterie.scripts.adapters.keras.fit import KerasFit, offer_first_weights
@@ -71,7 +71,7 @@ def _fit(script: AdaptedScript, run: Original, model: Any, /, *args: Any, **opti
         is_risky = script.context.job.agents.in_pool and overrides(model, "train_step")
         if backend != "torch" or is_other or is_risky:
             _continue_alone(script, "backend", f"found {backend}")
-    call = inspect.signature(run).bind(model, *args, **options)
+    call = signature_of(run).bind(model, *args, **options)
     given = call.arguments.get("callbacks") or []
     callbacks = keras.tree.flatten(getattr(given, "callbacks", given))
     if not _trains_otherwise(script):
@@ -120,7 +120,7 @@ def _apply(script: AdaptedScript, run: Original, optimizer: Any, *args: Any, **o
 def _save(script: AdaptedScript, run: Original, *args: Any, **options: Any) -> Any:
     """Write a model in a hidden folder first, since several agents may write the same file."""
     fit = script.state(KerasFit)
-    call = inspect.signature(run).bind(*args, **options)
+    call = signature_of(run).bind(*args, **options)
     target = str(call.arguments["filepath"])
     is_file = target.endswith((".keras", ".h5", ".hdf5", ".json")) and "://" not in target
     if not is_file or not call.arguments.get("overwrite", True):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import functools
-import inspect
 import os
 import weakref
 from collections.abc import Callable, Iterator
@@ -14,6 +13,7 @@ from urllib.parse import parse_qsl, urlparse
 
 from coterie.errors import JobError
 from coterie.machine.dependencies import torch_internals
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.limits.file_limit import allow_many_connections
 from coterie.machine.network.addresses import is_wildcard, local_address, peer_endpoint
 from coterie.scripts.ranks.backend.choice import COTERIE, GLOO, NCCL, choose_backend
@@ -56,7 +56,7 @@ def _intercept(original: Any, handle: Callable[[Any, Arguments], Any]) -> Any:
 
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        return handle(original, inspect.signature(original).bind(*args, **kwargs).arguments)
+        return handle(original, signature_of(original).bind(*args, **kwargs).arguments)
 
     return wrapper
 

@@ -6,7 +6,6 @@ scripts use them in that way. Without new files, each costs one more reduction o
 
 from __future__ import annotations
 
-import inspect
 import os
 import threading
 import weakref
@@ -21,6 +20,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from coterie.machine.dependencies.patching import patched
+from coterie.machine.dependencies.signatures import signature_of
 from coterie.scripts.ranks.backend.group import CoterieGroup
 from coterie.scripts.write_watcher import WriteWatcher
 
@@ -112,7 +112,7 @@ class _Call:
     def __init__(self, barrier: FileBarrier, name: str) -> None:
         self._barrier = barrier
         self._name = name
-        self._signature = inspect.signature(getattr(distributed_c10d, name))
+        self._signature = signature_of(getattr(distributed_c10d, name))
         self._pending: object = None  # the reduction of an asynchronous barrier
 
     def __call__(self, original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.debug_log import log_fallback
+from coterie.machine.dependencies.newer_types import FROZEN_DICTS
 from coterie.scripts.ranks.restore.capture import (
     SEPARATOR,
     TRAINED,
@@ -36,6 +37,7 @@ MISSING: Any = object()
 _EXAMPLES: tuple[object, ...] = (
     *([], (), {}, set(), deque(), OrderedDict(), Counter(), torch.Size()),
     *map(defaultdict, (int, float, list)),
+    *(each() for each in FROZEN_DICTS),
 )
 
 
@@ -125,6 +127,10 @@ class Assignment:
             write_generator(value, content)
         elif kind == "object":
             self._fill_object(path, value, content, is_new)
+        elif kind == "dict" and type(value) in FROZEN_DICTS:
+            self._fill_dict(path, entries := dict(value), content, is_new)
+            is_same = [*entries] == [*value] and all(entries[key] is value[key] for key in value)
+            return value if is_same else type(value)(entries)
         elif kind == "dict":
             self._fill_dict(path, value, content, is_new)
         elif kind == "sequence":

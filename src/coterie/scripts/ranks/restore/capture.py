@@ -32,6 +32,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from coterie.debug_log import log_fallback
 from coterie.errors import CheckpointError
+from coterie.machine.dependencies.newer_types import FROZEN_DICTS
 from coterie.scripts.ranks.restore.generators import GENERATOR_TYPES, read_generator
 from coterie.scripts.ranks.restore.unrestored import Unrestored
 from coterie.scripts.user_loop.state.script_variables import is_own_module
@@ -164,6 +165,8 @@ class Capture:
             return self._describe_tensor(path, value, limits)
         if issubclass(cls, (dict, *SEQUENCES)):
             return self._describe_container(path, value, limits)
+        if cls in FROZEN_DICTS:
+            return self._describe_container(path, dict(value), limits)
         if (attributes := attributes_of(value)) is None:
             del self._paths[identity(value)]
             return "opaque", _fingerprint(value)

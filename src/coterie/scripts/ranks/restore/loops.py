@@ -5,15 +5,20 @@ from __future__ import annotations
 import dis
 import gc
 import inspect
-import itertools
 from collections.abc import Collection, Iterator
-from types import CellType, FrameType, GeneratorType
+from types import CellType, CodeType, FrameType, GeneratorType
 from typing import Any
 
-from coterie.scripts.user_loop.state.script_variables import for_loops, is_own_frame
+from coterie.scripts.user_loop.state.control_flow import (
+    comprehensions,
+    instructions_of,
+    is_in_comprehension,
+    loops_around,
+    loops_of,
+)
+from coterie.scripts.user_loop.state.script_variables import is_own_frame, local_value
 
 MAX_WRAPPERS = 20
-_COLLECTING = ("LIST_APPEND", "MAP_ADD", "SET_ADD")
 _STATEMENT_ENDS = ("STORE_", "POP_", "FOR_ITER", "RETURN_", "JUMP_BACKWARD")
 
 
@@ -42,8 +47,8 @@ def count_generators(frame: FrameType | None) -> int | None:
 
 def next_targets(frame: FrameType) -> list[str]:
     """Return the names that a frame is about to assign, if its `for` statement awaits an item."""
-    loops = for_loops(frame.f_code).items()
-    return next((names for offsets, names in loops if offsets.start == frame.f_lasti), [])
+    loops = loops_of(frame.f_code)
+    return next(([*each.targets] for each in loops if each.start == frame.f_lasti), [])
 
 
 def loop_indices(has_had_batch: bool) -> list[int]:
@@ -54,18 +59,18 @@ def loop_indices(has_had_batch: bool) -> list[int]:
     return [
         value
         for frame in script_frames()
-        for offsets, names in for_loops(frame.f_code).items()
-        if frame.f_lasti in offsets and (has_had_batch or frame.f_lasti != offsets.start)
-        for value in map(frame.f_locals.get, names)
-        if type(value) is int
+        for loop in loops_around(frame.f_code, frame.f_lasti)
+        if has_had_batch or frame.f_lasti != loop.start
+        for name in loop.targets
+        if type(value := local_value(frame, name)) is int
     ]
 
 
 def outermost_index() -> int | None:
     """Return the integer variable of the script's outermost loop that has one."""
     for frame in reversed(script_frames()):
-        for offsets, names in sorted(for_loops(frame.f_code).items(), key=lambda e: e[0].start):
-            values = map(frame.f_locals.get, names if frame.f_lasti in offsets else ())
+        for loop in loops_around(frame.f_code, frame.f_lasti):
+            values = (local_value(frame, name) for name in loop.targets)
             if (index := next((each for each in values if type(each) is int), None)) is not None:
                 return index
     return None
@@ -75,8 +80,8 @@ def finished_loops() -> list[int]:
     """Return how many loops lie behind each running frame. Most edits leave that unchanged."""
     return [
         sum(
-            "JUMP_BACKWARD" in each.opname and each.offset < frame.f_lasti
-            for each in dis.get_instructions(frame.f_code)
+            each.lines.stop <= frame.f_lineno and not each.is_comprehension
+            for each in loops_of(frame.f_code)
         )
         for frame in script_frames()
     ]
@@ -88,16 +93,14 @@ def holds_results(frame: FrameType, replaced: Collection[str]) -> bool:
     In `total += train()`, Python has read `total` before the call. `replaced` has the names of the
     variables, attributes and keys that have just been given other values.
     """
-    instructions = list(dis.get_instructions(frame.f_code))
-    for each, jump in itertools.pairwise(instructions):
-        is_comprehension = each.opname in _COLLECTING and jump.opname == "JUMP_BACKWARD"
-        if is_comprehension and jump.argval <= frame.f_lasti < jump.offset:
-            return True
-    if frame.f_code.co_flags & inspect.CO_GENERATOR and count_generators(frame) is None:
+    code = frame.f_code
+    if is_in_comprehension(code, frame.f_lasti):
+        return True
+    if code.co_flags & inspect.CO_GENERATOR and count_generators(frame) is None:
         return True  # as in `sum(train() for _ in epochs)`
     if next_targets(frame):
         return False
-    *earlier, call = (each for each in instructions if each.offset <= frame.f_lasti)
+    *earlier, call = (each for each in instructions_of(code) if each.offset <= frame.f_lasti)
     is_indexed = False  # A constant is a key only if an item is read after it.
     for each in reversed(earlier):
         is_indexed |= each.opname == "BINARY_SUBSCR" or each.argrepr == "[]"
@@ -107,9 +110,18 @@ def holds_results(frame: FrameType, replaced: Collection[str]) -> bool:
         is_outside = "LOAD_" in each.opname and _start_of(each) < _start_of(call)
         if is_outside and any(str(name) in replaced for name in names):
             return True
-        if each.opname.startswith(_STATEMENT_ENDS):
+        if _start_of(each) < _start_of(call) and _ends_statement(code, each):
             break
     return False
+
+
+def _ends_statement(code: CodeType, instruction: dis.Instruction) -> bool:
+    """Return whether an instruction ends a statement. Those of a comprehension only look so."""
+    starts = {offsets.start for _, offsets in comprehensions(code)}
+    places = {each.positions for each in instructions_of(code) if each.offset in starts}
+    if is_in_comprehension(code, instruction.offset) or instruction.positions in places:
+        return False
+    return instruction.opname.startswith(_STATEMENT_ENDS) and instruction.opname != "POP_ITER"
 
 
 def _start_of(instruction: dis.Instruction) -> tuple[int, int]:

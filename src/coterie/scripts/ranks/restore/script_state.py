@@ -10,6 +10,7 @@ from typing import Any
 from torch.amp import GradScaler
 from torch.optim.lr_scheduler import LRScheduler
 
+from coterie.machine.dependencies.newer_types import resolve_lazy_imports
 from coterie.scripts.ranks.restore.assign import MISSING, Assignment
 from coterie.scripts.ranks.restore.capture import SEPARATOR, TRAINED, Capture, State, child
 from coterie.scripts.ranks.restore.generators import global_generators
@@ -126,6 +127,7 @@ def _own_modules() -> list[str]:
     """Return the user's modules that the script's global variables lead to."""
     found = [*ScriptVariables(inspect.currentframe()).scopes.keys() & sys.modules.keys()]
     for module in found:
+        resolve_lazy_imports(vars(sys.modules[module]))
         for value in list(vars(sys.modules[module]).values()):
             is_code = issubclass(type(value), type | type(_own_modules))
             name = value.__module__ if is_code else type(value).__module__

@@ -13,9 +13,10 @@ import stat
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from coterie.runs.folder.written_files import FIRST_STATE_FILE, WrittenFiles, timestamp_ns
 from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
@@ -27,6 +28,20 @@ HIDDEN_ADVICE = (
     "Coterie hides {name} from the set-up, because the run has written it and continues from its "
     "own state. Let the script begin as it first did, or start a new run to continue from that file"
 )
+
+
+@dataclass(frozen=True)
+class _KeptEntry:
+    """The entry of a kept file, with the path that it had. `iterdir` and `glob` return that."""
+
+    entry: os.DirEntry[Any]
+    path: Any
+
+    def __fspath__(self) -> Any:
+        return self.path
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.entry, name)
 
 
 class SetUpView:
@@ -142,10 +157,14 @@ class SetUpView:
                 with original(kept) as found:
                     known = (each for each in found if real / os.fsdecode(each.name) in self._kept)
                     entries = {each.name: each for each in known} | entries
-        return DirectoryEntries(entries.values())
+        paths = {name: os.path.join(given, name) for name in entries}
+        return DirectoryEntries(
+            each if each.path == paths[name] else cast("Any", _KeptEntry(each, paths[name]))
+            for name, each in entries.items()
+        )
 
     def _glob(self, original: Any, /, *args: Any, **options: Any) -> Iterator[Path]:
-        """Filter the matches, because newer releases of Python keep the original `os.scandir`."""
+        """Filter the matches, because on Windows, native code looks up a name without wildcards."""
         return (path for path in original(*args, **options) if not self._is_hidden(path))
 
     def _open(self, original: Any, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:

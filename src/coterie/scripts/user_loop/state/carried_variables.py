@@ -8,10 +8,16 @@ from __future__ import annotations
 import dis
 import functools
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from types import CodeType
 
-_LAST_IN_BLOCK = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_", "RAISE", "RERAISE")
+from coterie.scripts.user_loop.state.control_flow import (
+    LAST_IN_BLOCK,
+    Loop,
+    comprehensions,
+    instructions_of,
+    loops_around,
+)
 
 
 @functools.cache
@@ -20,21 +26,18 @@ def is_live(code: CodeType, offset: int, name: str, counts_sizes: bool = True) -
 
     Without `counts_sizes`, `len(x)`, `x.size` and `x.shape` are not reads.
     """
-    instructions = _instructions(code)
-    if not counts_sizes:
-        instructions = tuple(
-            each._replace(opname="NOP") if _reads_size(instructions, at) else each
-            for at, each in enumerate(instructions)
-        )
-    start = next((each.offset for each in instructions if each.offset > offset), offset)
-    return _is_shared(code, name) or _is_read_first(instructions, start, -1, name)
+    start = next((each.offset for each in instructions_of(code) if each.offset > offset), offset)
+    accesses = _accesses(code, name, counts_sizes)
+    return _is_shared(code, name) or _is_read_first(code, accesses, start, -1)
 
 
 def _reads_size(instructions: Sequence[dis.Instruction], at: int) -> bool:
     if not re.fullmatch(r"LOAD_(FAST(_BORROW|_CHECK)?|NAME)", instructions[at].opname):
         return False
     before, after = instructions[at - 1], instructions[at + 1]
-    if after.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+    if before.opname == "PUSH_NULL":  # It follows the function that is about to be called.
+        before = instructions[at - 2]
+    if after.opname == "LOAD_ATTR":
         return after.argval in ("size", "shape")
     return before.argval == "len" and "LOAD" in before.opname and "CALL" in after.opname
 
@@ -46,27 +49,9 @@ def is_renewed(code: CodeType, offset: int, name: str) -> bool:
     return is_set and not is_carried(code, offset, name, is_mutable=True)
 
 
-def is_assigned(code: CodeType, loop: range, name: str) -> bool:
+def is_assigned(code: CodeType, loop: Loop, name: str) -> bool:
     """Return whether a loop assigns to a variable."""
-    inside = (each for each in _instructions(code) if each.offset in loop)
-    return any("STORE" in _accesses(each, name) for each in inside)
-
-
-@functools.cache
-def loops_around(code: CodeType, offset: int) -> tuple[range, ...]:
-    """Return the offsets of each loop that contains an offset, beginning with the outermost."""
-    ends = {
-        each.argval: each.offset
-        for each in _instructions(code)
-        if each.opcode in dis.hasjrel and each.argval < each.offset
-        if "NO_INTERRUPT" not in each.opname
-    }
-    return tuple(range(at, end) for at, end in sorted(ends.items()) if at <= offset < end)
-
-
-@functools.cache
-def _instructions(code: CodeType) -> tuple[dis.Instruction, ...]:
-    return tuple(dis.get_instructions(code))
+    return any(at in loop.offsets and "STORE" in k for at, k in _accesses(code, name).items())
 
 
 def _is_shared(code: CodeType, name: str) -> bool:
@@ -83,36 +68,44 @@ def is_carried(code: CodeType, offset: int, name: str, is_mutable: bool = False)
     """
     if _is_shared(code, name):
         return True
-    instructions = _instructions(code)
     return any(
-        _is_read_first(instructions, loop.start, offset, name)
+        _is_read_first(code, _accesses(code, name), loop.start, offset)
         for loop in loops_around(code, offset)
         if is_mutable or is_assigned(code, loop, name)
     )
 
 
-def _accesses(instruction: dis.Instruction, name: str) -> list[str]:
-    """Return each "LOAD" and "STORE" of a variable by an instruction, which may be fused."""
-    names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
-    if name not in names:
-        return []
-    kinds = re.findall(r"(LOAD|STORE)_(?:FAST|NAME|GLOBAL)", instruction.opname)
-    return [kind for kind, each in zip(kinds, names, strict=False) if each == name]
+@functools.cache
+def _accesses(code: CodeType, name: str, counts_sizes: bool = True) -> Mapping[int, list[str]]:
+    """Return each "LOAD" and "STORE" of a variable by offset. An instruction may be fused."""
+    instructions = instructions_of(code)
+    found: dict[int, list[str]] = {}
+    for at, each in enumerate(instructions):
+        names = each.argval if isinstance(each.argval, tuple) else (each.argval,)
+        if name in names and (counts_sizes or not _reads_size(instructions, at)):
+            kinds = re.findall(r"(LOAD|STORE)_(?:FAST|NAME|GLOBAL)", each.opname)
+            found[each.offset] = [k for k, n in zip(kinds, names, strict=False) if n == name]
+    # A comprehension has a variable of its own, and ends by putting back the function's.
+    for hidden in (offsets for each, offsets in reversed(comprehensions(code)) if each == name):
+        found = {offset: kinds for offset, kinds in found.items() if offset not in hidden}
+        later = (kinds for offset, kinds in found.items() if offset >= hidden.stop)
+        next(kinds for kinds in later if "STORE" in kinds).remove("STORE")
+    return {offset: kinds for offset, kinds in found.items() if kinds}
 
 
 def _is_used_within(code: CodeType, name: str) -> bool:
     """Return whether a function that some code defines uses a global variable."""
     for inner in (each for each in code.co_consts if isinstance(each, CodeType)):
-        instructions = _instructions(inner) if name in inner.co_names else ()
-        if any(_accesses(each, name) for each in instructions) or _is_used_within(inner, name):
+        if (name in inner.co_names and _accesses(inner, name)) or _is_used_within(inner, name):
             return True
     return False
 
 
 def _is_read_first(
-    instructions: Sequence[dis.Instruction], start: int, offset: int, name: str
+    code: CodeType, accesses: Mapping[int, list[str]], start: int, offset: int
 ) -> bool:
     """Return whether a path from `start` through `offset` and beyond reads before it assigns."""
+    instructions = instructions_of(code)
     index_at = {each.offset: index for index, each in enumerate(instructions)}
     pending = [(index_at[start], False)]
     seen = set[tuple[int, bool]]()
@@ -122,13 +115,13 @@ def _is_read_first(
             continue
         seen.add((index, has_passed))
         each = instructions[index]
-        if accesses := _accesses(each, name):
-            if accesses[0] == "LOAD":
+        if kinds := accesses.get(each.offset):
+            if kinds[0] == "LOAD":
                 return True
             continue
         has_passed |= each.offset > offset
-        if each.opcode in dis.hasjrel and (has_passed or each.argval <= offset):
+        if each.jump_target is not None and (has_passed or each.argval <= offset):
             pending.append((index_at[each.argval], has_passed))
-        if not each.opname.startswith(_LAST_IN_BLOCK):
+        if not each.opname.startswith(LAST_IN_BLOCK):
             pending.append((index + 1, has_passed))
     return False

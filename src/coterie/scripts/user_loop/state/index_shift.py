@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import dis
 import sys
 from collections.abc import Collection
 from types import FrameType
 from typing import Any
 
-from coterie.scripts.user_loop.state.muted_code import loop_lines, trace_no_calls
+from coterie.scripts.user_loop.state.control_flow import Loop, instructions_of, loops_of
+from coterie.scripts.user_loop.state.muted_code import trace_no_calls
 from coterie.scripts.user_loop.state.script_variables import (
     Key,
     ScriptVariables,
     Variable,
-    for_loops,
 )
 
 
@@ -23,7 +22,7 @@ class IndexShift:
     `enumerate` cannot be set back, so the loop's function is traced until the loop ends.
     """
 
-    def __init__(self, frame: FrameType, loop: range, name: str) -> None:
+    def __init__(self, frame: FrameType, loop: Loop, name: str) -> None:
         self._loop = loop
         self._name = name
         self._is_assigned = True  # by the time of the next line
@@ -37,9 +36,8 @@ class IndexShift:
         """Shift the index of the `enumerate` that now waits for a batch, if there is one."""
         for scope, name in indices:
             _, frame = script.scopes.get(scope, (None, None))
-            loops = for_loops(frame.f_code).items() if frame else ()
-            for loop, names in loops:
-                if frame and loop.start == frame.f_lasti and names[:1] == [name]:
+            for loop in loops_of(frame.f_code) if frame else ():
+                if frame and loop.start == frame.f_lasti and loop.targets[:1] == (name,):
                     cls._add_to(frame, loop, name, num)
 
     @staticmethod
@@ -49,27 +47,25 @@ class IndexShift:
         _, frame = script.scopes.get(scope, (None, None))
         if frame is None:
             return False
-        starts = {loop.start for loop, names in for_loops(frame.f_code).items() if name in names}
-        instructions = [each for each in dis.get_instructions(frame.f_code) if each.positions]
-        places = [(each, each.positions and each.positions.lineno) for each in instructions]
-        lines = {line for each, line in places if each.offset in starts}
-        return any(each.argval == "enumerate" and line in lines for each, line in places)
+        starts = {loop.start for loop in loops_of(frame.f_code) if name in loop.targets}
+        instructions = instructions_of(frame.f_code)
+        lines = {each.line_number for each in instructions if each.offset in starts}
+        return any(i.argval == "enumerate" and i.line_number in lines for i in instructions)
 
     @classmethod
-    def _add_to(cls, frame: FrameType, loop: range, name: str, num: int) -> None:
+    def _add_to(cls, frame: FrameType, loop: Loop, name: str, num: int) -> None:
         # The count of a `range` also decides when the loop ends, so shifting it is not enough.
         header = (
             each.argval
-            for each in dis.get_instructions(frame.f_code)
-            if each.positions and each.positions.lineno == frame.f_lineno
+            for each in instructions_of(frame.f_code)
+            if each.line_number == frame.f_lineno
         )
         if "enumerate" in header:
             shift = getattr(frame.f_trace, "__self__", None)
             (shift if isinstance(shift, cls) else cls(frame, loop, name)).num += num
 
     def _trace(self, frame: FrameType, event: str, argument: object) -> Any:
-        body = range(self._loop.start, self._loop.stop - 2)
-        has_left = event == "line" and frame.f_lineno not in loop_lines(frame.f_code, body)
+        has_left = event == "line" and frame.f_lineno not in self._loop.lines
         if has_left or (event == "line" and frame.f_lasti < self._loop.start - 2):
             tracer, frame.f_trace = self._earlier
             sys.settrace(tracer)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import dis
-import functools
 import sys
 import threading
 from collections.abc import Callable
-from types import CodeType, FrameType
+from types import FrameType
 from typing import Any
 
 from coterie.scripts.ranks.restore.quiet import QuietScript
-from coterie.scripts.user_loop.state.carried_variables import loops_around
+from coterie.scripts.user_loop.state.control_flow import Loop, loops_around
 from coterie.scripts.user_loop.state.script_variables import ScriptVariables
 from coterie.scripts.write_watcher import is_unwatched
 
@@ -71,7 +69,7 @@ class LoopWatch:
     ) -> None:
         self._on_turn = on_turn
         self._on_exit = on_exit
-        self._loops: list[tuple[FrameType, range]] = []
+        self._loops: list[tuple[FrameType, Loop]] = []
         self._offsets: dict[FrameType, int] = {}
         for _, frame in reversed(script.scopes.values()):
             if frame is not None and (loops := loops_around(frame.f_code, frame.f_lasti)):
@@ -104,9 +102,7 @@ class LoopWatch:
             is_back = event == "line" and frame.f_lasti < self._offsets[frame]
             self._offsets[frame] = frame.f_lasti
             while self._loops and self._loops[-1][0] is frame:
-                if event == "line" and frame.f_lineno in loop_lines(
-                    frame.f_code, self._loops[-1][1]
-                ):
+                if event == "line" and frame.f_lineno in self._loops[-1][1].lines:
                     break
                 self._loops.pop()
                 self._on_exit(len(self._loops))
@@ -118,7 +114,7 @@ class LoopWatch:
 
     def _is_at_start(self, frame: FrameType) -> bool:
         owner, loop = self._loops[-1]
-        return owner is frame and frame.f_lasti <= loop.start + 2  # after any prefix
+        return owner is frame and frame.f_lasti <= loop.start
 
 
 class LateTurns:
@@ -189,11 +185,3 @@ class LateTurns:
 
 def trace_no_calls(frame: FrameType, event: str, argument: object) -> None:
     """Turn tracing on for the frames that have a function of their own, and for no others."""
-
-
-@functools.cache
-def loop_lines(code: CodeType, loop: range) -> range:
-    """Return the lines of a loop. Python may put its exception handlers at other offsets."""
-    inside = (each for each in dis.get_instructions(code) if loop.start <= each.offset <= loop.stop)
-    lines = [each.positions.lineno for each in inside if each.positions and each.positions.lineno]
-    return range(min(lines), max(lines) + 1)

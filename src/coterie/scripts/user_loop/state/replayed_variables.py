@@ -265,7 +265,7 @@ class ReplayedVariables:
         lost = batch + [path for path in assignment.lost if _root(path) in kept]
         first = saved.get("first", ())
         missing = [r for r in first if r not in self.start.nodes and r not in present.values]
-        self._restored_nodes = self.capture(script.again(), has_registered=True).state.nodes
+        self._restored_nodes = self.capture(script, has_registered=True).state.nodes
         return Outcome(
             _names(lost), _names(missing), _names(needed), _names(withheld), assignment.replaced
         )

@@ -6,7 +6,6 @@ entries of dicts and of the script's own objects. Installed packages are left ou
 
 from __future__ import annotations
 
-import dis
 import functools
 import os
 import sys
@@ -18,13 +17,14 @@ from pathlib import Path
 from types import CodeType, FrameType, SimpleNamespace
 from typing import Any
 
+from coterie.machine.dependencies.newer_types import resolve_lazy_imports
 from coterie.scripts.user_loop.state.carried_variables import (
     is_assigned,
     is_carried,
     is_live,
     is_renewed,
-    loops_around,
 )
+from coterie.scripts.user_loop.state.control_flow import loops_around, loops_of
 
 MAX_DEPTH = 2  # as in `self.ema.shadow`
 MAX_ENTRIES = 200  # a larger dict holds data
@@ -50,10 +50,13 @@ class Variable:
     @property
     def is_loop_index(self) -> bool:
         """Whether a `for` statement sets this variable, so that assigning to it does not last."""
-        return self.frame is not None and self.name in _loop_targets(self.frame.f_code)
+        if self.frame is None:
+            return False
+        code, offset = self.frame.f_code, self.frame.f_lasti
+        return self.name in _loop_targets(code) or self.name in _running_targets(code, offset)
 
     def assign(self, value: Any) -> None:
-        (self.owner if self.frame is None else self.frame.f_locals)[self.name] = value
+        self.owner[self.name] = value
 
 
 class ScriptVariables:
@@ -65,9 +68,12 @@ class ScriptVariables:
         while frame is not None and frame.f_globals.get("__name__") not in _RUNNERS:
             code, module = frame.f_code, frame.f_globals.get("__name__", "")
             if is_own_frame(frame):
+                resolve_lazy_imports(frame.f_globals)
                 self.scopes.setdefault(module, (frame.f_globals, None))
                 scope = module if code.co_name == "<module>" else f"{module}.{code.co_qualname}"
-                self.scopes[scope] = frame.f_locals, frame
+                # Within a comprehension, a module's `f_locals` has only the comprehension's names.
+                owner = frame.f_globals if scope == module else frame.f_locals
+                self.scopes[scope] = owner, frame
                 self.sites[scope] = code, frame.f_lasti
             frame = frame.f_back
 
@@ -112,25 +118,27 @@ class ScriptVariables:
                 if is_updated and is_carried(code, loop.start, name):
                     yield scope, name
 
-    def again(self) -> ScriptVariables:
-        """Return the variables anew, since a function's are only a copy."""
-        return ScriptVariables(next((at for _, at in self.scopes.values() if at), None))
-
     def indices(self) -> dict[Key, int]:
         """Return the integer variables of the running `for` statements, the outermost first."""
         return {
             (scope, name): value
-            for scope, (code, offset) in reversed(self.sites.items())
-            for name in _running_targets(code, offset)
-            if type(value := self.scopes[scope][0].get(name)) is int
+            for scope, site in reversed(self.sites.items())
+            for name in _running_targets(*site)
+            if (frame := self.scopes[scope][1]) and type(value := local_value(frame, name)) is int
         }
 
 
 @functools.cache
 def _running_targets(code: CodeType, offset: int) -> tuple[str, ...]:
     """Return the variables of the `for` statements whose bodies contain an offset."""
-    loops = for_loops(code).items()
-    return tuple(name for at, names in loops if at.start < offset < at.stop for name in names)
+    loops = loops_around(code, offset)
+    return tuple(name for each in loops if offset != each.start for name in each.targets)
+
+
+def local_value(frame: FrameType, name: str) -> Any:
+    """Return the value of a frame's variable or None, also within a module's comprehension."""
+    is_module = frame.f_code.co_name == "<module>"
+    return frame.f_locals.get(name, frame.f_globals.get(name) if is_module else None)
 
 
 def _walk(key: Key, owner: Mapping[str, Any]) -> Iterator[tuple[Key, Any]]:
@@ -178,27 +186,6 @@ def _is_own_file(name: str) -> bool:
 
 @functools.cache
 def _loop_targets(code: CodeType) -> frozenset[str]:
-    """Return the names that the `for` statements of some code assign to.
-
-    >>> sorted(_loop_targets(compile("for i, (x, y) in z: step = i", "", "exec")))
-    ['i', 'x', 'y']
-    """
-    return frozenset(name for names in for_loops(code).values() for name in names)
-
-
-@functools.cache
-def for_loops(code: CodeType) -> dict[range, list[str]]:
-    """Return the bytecode offsets of each `for` statement, and the names that it assigns to."""
-    loops = dict[range, list[str]]()
-    names = list[str]()
-    is_target = False
-    for each in dis.get_instructions(code):
-        if is_target and each.opname.startswith("STORE_"):
-            given = each.argval if isinstance(each.argval, tuple) else (each.argval,)
-            names += given[: each.opname.count("STORE_")]  # instructions may be fused
-            is_target = "LOAD_" not in each.opname
-        elif not each.opname.startswith(("UNPACK_", "EXTENDED_ARG")):
-            is_target = each.opname == "FOR_ITER"
-            if is_target:
-                names = loops[range(each.offset, each.argval)] = []
-    return loops
+    """Return the names that the `for` statements of some code assign to."""
+    statements = (each for each in loops_of(code) if not each.is_comprehension)
+    return frozenset(name for each in statements for name in each.targets)
