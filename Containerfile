@@ -1,10 +1,10 @@
 # Coterie on processors. docs/guides/containers.md has the arguments, and how to add your code.
-ARG BASE=debian:bookworm-slim
+ARG BASE=docker.io/library/python:3.14-slim
 
 FROM ${BASE} AS system
 # KubeRay's probes call wget.
 RUN apt-get update \
- && apt-get install --yes --no-install-recommends ca-certificates python3-venv tini wget \
+ && apt-get install --yes --no-install-recommends ca-certificates tini wget \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* \
  && groupadd --gid 10001 coterie \
  && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /tmp coterie \

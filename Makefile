@@ -5,8 +5,10 @@
 #   ci      every check that a change must pass
 # noxfile.py has the other test suites, which CONTRIBUTING.md describes.
 
-# Ray and ONNX Runtime have no wheels for a later Python.
-PYTHON ?= python$(shell cat .python-version)
+# The pins are for this version. Another Python gets the newest libraries that it can install.
+PINNED := $(shell cat .python-version)
+PYTHON ?= $(shell python$(PINNED) -c '' 2>/dev/null && echo python$(PINNED) || echo python3)
+PINS = $$($(BIN)/python -V | grep -qF ' $(PINNED).' && echo -c constraints.txt)
 VENV ?= .venv
 BIN := $(VENV)/bin
 NOX := $(BIN)/python -m nox
@@ -87,11 +89,11 @@ clean:
 	find src tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A pinned setuptools is installed first, so that the environment can be refreshed offline.
-# compileall uses all cores, unlike pip. It may fail on files of torch that need a newer Python.
+# compileall uses all cores, unlike pip. Some packages include files that do not compile.
 $(READY): pyproject.toml constraints.txt
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "Coterie needs Python 3.14 or newer, not %d.%d. Choose one with PYTHON=." % sys.version_info[:2])'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet -c constraints.txt setuptools
-	$(BIN)/python -m pip install --quiet -c constraints.txt --no-build-isolation --no-compile -e ".[dev]"
+	$(BIN)/python -m pip install --quiet $(PINS) setuptools
+	$(BIN)/python -m pip install --quiet $(PINS) --no-build-isolation --no-compile -e ".[dev]"
 	$(BIN)/python -m compileall -qq -j 0 -x '/tests/' src $(VENV)/lib || true
 	touch $@

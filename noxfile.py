@@ -127,7 +127,7 @@ def applications(session: nox.Session) -> None:
     pip = (folder / "bin/python", "-m", "pip", "install", "--quiet")
     session.run_install(*pip, "-r", "tests/clients/litellm.txt", external=True)
     npm = ("npm", "install", "--prefix", folder, "--no-audit", "--no-fund", "--ignore-scripts")
-    session.run_install(*npm, "@openai/codex@0.177.3", "opencode-ai@1.19.5", external=True)
+    session.run_install(*npm, "@openai/codex@0.182.0", "opencode-ai@1.19.6", external=True)
     session.run_install("node", folder / "node_modules/opencode-ai/postinstall.mjs", external=True)
     session.env.update(APPLICATIONS=str(folder), WARM_START="off")
     run_tests(session, wrapper=WITHOUT_NETWORK)
@@ -137,9 +137,9 @@ def applications(session: nox.Session) -> None:
 def grpc(session: nox.Session) -> None:
     """The gRPC clients of Triton and TensorFlow Serving, which pin other versions of protobuf."""
     extend_base(session)
-    session.install("--no-compile", "tensorflow-cpu==2.21.0", "tritonclient[grpc]==2.75.0")
+    session.install("--no-compile", "tensorflow-cpu==2.22.1", "tritonclient[grpc]==2.76.0")
     # Its dependencies would install a second TensorFlow.
-    session.install("--no-deps", "tensorflow-serving-api==2.21.0")
+    session.install("--no-deps", "tensorflow-serving-api==2.22.0")
     session.env["WARM_START"] = "off"
     run_tests(session)
 
@@ -151,7 +151,7 @@ def flower(session: nox.Session) -> None:
     # Flower pins other versions of uvicorn and other libraries, so only the pin of torch applies.
     pins = Path("constraints.txt").read_text("utf-8").splitlines()
     [torch] = [pin for pin in pins if pin.startswith("torch==")]
-    session.install(torch, "flwr==1.42.0", "-e", ".[flower]")
+    session.install(torch, "flwr==1.47.0", "-e", ".[flower]")
     run_tests(session)
 
 

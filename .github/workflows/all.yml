@@ -47,7 +47,7 @@ jobs:
         run: sudo apt-get install -y podman runc catatonit netavark aardvark-dns iptables mmdebstrap debian-archive-keyring
       - if: matrix.session == 'wine'
         uses: astral-sh/setup-uv@v7
-      - if: matrix.session == 'wine'
+      - if: matrix.session == 'wine' || matrix.session == 'containers'
         uses: mamba-org/setup-micromamba@v3
       - if: matrix.session == 'wine'
         run: sudo apt-get install -y --no-install-recommends wine wine64 binutils curl

@@ -17,7 +17,12 @@ def test_the_images_differ_only_in_their_torch_and_in_what_triton_needs():
         return [line for line in text.splitlines() if not line.startswith(differing)]
 
     cpu, cuda = ((ROOT / name).read_text() for name in ("Containerfile", "Containerfile.cuda"))
-    assert common(cpu.replace(" wget \\", " wget gcc libc6-dev python3-dev \\")) == common(cuda)
+    assert common(cpu.replace(" wget \\", " wget gcc libc6-dev \\")) == common(cuda)
+
+
+def test_the_images_have_the_python_of_the_pins():
+    version = (ROOT / ".python-version").read_text().strip()
+    assert f"/python:{version}-slim\n" in (ROOT / "Containerfile").read_text()
 
 
 def test_compose_has_commands_of_this_version():

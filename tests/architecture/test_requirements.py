@@ -7,7 +7,7 @@ from collections import defaultdict
 
 from packaging.requirements import Requirement
 
-from coterie.config.installed import EXTRAS
+from coterie.config.installed import EXTRAS, NEED_PYTHON_3_14
 from tests.support.source_tree import MODULES, ROOT, imports, tree
 
 VERSIONS = runpy.run_path(str(ROOT / ".ci" / "versions"))
@@ -20,7 +20,6 @@ INSTALLED_BY = {
     "pydantic_core": "pydantic",
     "referencing": "jsonschema",
     "tokenizers": "transformers",
-    "typing_extensions": "pydantic",
 }
 INSTALLED_BY_USERS = {"IPython"}  # Only a notebook leads to it.
 
@@ -49,6 +48,11 @@ def test_every_library_has_one_lower_bound():
         name for name, found in bounds.items() if not all(found) or len(set().union(*found)) > 1
     ]
     assert wrong == []
+
+
+def test_errors_know_the_packages_that_newer_pythons_lack():
+    marked = {each.name for each in requirements() if "python_version" in str(each.marker)}
+    assert marked == {DISTRIBUTIONS[name] for name in NEED_PYTHON_3_14}
 
 
 def test_the_classifiers_begin_with_the_oldest_python():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -82,3 +83,12 @@ def test_one_command_installs_all_that_a_feature_lacks(monkeypatch, package, exp
     required = [f"{each}; extra == '{extra}'" for extra in extras for each in extras[extra]]
     monkeypatch.setattr(installed.importlib.metadata, "requires", lambda name: required)
     assert installed.install_command(package) == f"pip install {expected}"
+
+
+@pytest.mark.parametrize(
+    ("version", "remedy"), [((3, 14), "pip install"), ((3, 15), "Python 3.14")]
+)
+def test_a_package_without_wheels_names_the_python_that_has_them(monkeypatch, version, remedy):
+    monkeypatch.setattr(installed, "sys", SimpleNamespace(version_info=version))
+    assert remedy in installed.install_advice("keras")
+    assert "pip install" in installed.install_advice("sklearn")

@@ -19,7 +19,7 @@ from tests.containers.hub_model import (
 from tests.support import cluster_workloads as workloads
 from tests.support.deployments import printed_steps
 
-PYTHON = "localhost/coterie-test-python"
+PYTHON = f"localhost/coterie-test-python:{(ROOT / '.python-version').read_text().strip()}"
 WHEELS = ROOT / "build/wheels"
 IMAGE = "localhost/coterie-test-deployed"
 

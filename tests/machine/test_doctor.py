@@ -41,7 +41,7 @@ GOOD = MachineFacts(
     runs_writable=True,
     disk_free_bytes=50 * GIB,
     shm_bytes=8 * GIB,
-    python="3.11.9",
+    python="3.14.2",
     versions=dict(LOWEST_VERSIONS),
 )
 

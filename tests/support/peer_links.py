@@ -44,7 +44,7 @@ class Gate:
 
     def __init__(self, monkeypatch):
         self._held, self._dispatch = [], PeerLinks._dispatch
-        # Python 3.11 can crash if undoing a patch frees a method that another thread is calling.
+        # Python can crash if undoing a patch frees a method that another thread is calling.
         self._hold = lambda *message: self._held.append(message)
         monkeypatch.setattr(PeerLinks, "_dispatch", self._hold)
 

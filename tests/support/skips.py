@@ -1,11 +1,14 @@
 """A pytest plugin that fails a run whose tests were skipped for a reason that can be removed.
 
-It is active with `--strict-skips`, which the nightly run and a release use.
+It is active with `--strict-skips`, which the nightly run and a release use. It also skips the tests
+of packages that this version of Python lacks.
 """
 
 import re
 
 import pytest
+
+from coterie.config.installed import NEED_PYTHON_3_14, needs_other_python
 
 # No installation or download removes these reasons. All others count as failures.
 LASTING_REASONS = (
@@ -13,7 +16,7 @@ LASTING_REASONS = (
     r"PyTorch has a GPU",
     r"This CPU cannot imitate an older one",
     r"this build of torch has no float16 kernel",
-    r"needs Python 3\.15",  # The session `newest` runs these tests.
+    r"needs Python 3\.1[45]",  # Another session runs these tests with that version.
     r"This version of \S+ has no ",
     r"The script has no guard for `__main__`",
     r"transformers cannot run a tiny one on text: (?!ImportError|ModuleNotFoundError)",
@@ -25,6 +28,27 @@ LASTING_REASONS = (
 
 def is_lasting(reason):
     return any(re.match(pattern, reason) for pattern in LASTING_REASONS)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    return skip_for_other_python((yield), item)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    return skip_for_other_python((yield), collector)
+
+
+def skip_for_other_python(report, node):
+    """Skip a test that lacks a package which this version of Python cannot install."""
+    for name in filter(needs_other_python, NEED_PYTHON_3_14):
+        package = name.replace("_", "[-_]")
+        missing = rf"(No module named|could not import) '{package}'|package {package} is not inst"
+        if not report.passed and re.search(missing, str(report.longrepr)):
+            report.outcome = "skipped"
+            report.longrepr = str(node.path), 0, f"Skipped: needs Python 3.14 for {name}"
+    return report
 
 
 class Skips:

@@ -1,13 +1,16 @@
 #!/usr/bin/env bash
 # Runs a command with OTHER_PYTHON set to a Python for 64-bit ARM, which qemu-user emulates.
 #
-# This needs Debian 12 on x86, its python3.11 and uv, but neither root nor binfmt. The first call
-# installs Python and the libraries into ARM_FOLDER, which takes 2 GB. Later calls reuse them.
+# This needs Debian 12 on x86, uv and micromamba, but neither root nor binfmt. The first call
+# installs conda-forge's Python and the libraries into ARM_FOLDER, which takes 2 GB. Later calls
+# reuse them.
 set -euo pipefail
 checkout="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)"
 folder="$(realpath -m "${ARM_FOLDER:-$checkout/.venv-arm}")"
 root="$folder/root"
-packages="$root/usr/local/lib/python3.11/dist-packages"
+version="$(cat "$checkout/.python-version")"
+packages="$root/usr/local/lib/python$version/site-packages"
+python="$root/usr/local/bin/emulated-python"
 unset PYTHONDONTWRITEBYTECODE
 
 # Unpacks Debian packages and their dependencies, without touching those of the host.
@@ -24,9 +27,12 @@ unpack() {
   rm -r "$apt"
 }
 
-if [ ! -x "$root/usr/bin/python" ]; then
+if [ ! -x "$root/usr/local/bin/python$version" ] || [ ! -x "$python" ]; then
+  rm -rf "$root"
   unpack amd64 "$folder/qemu" qemu-user-static
-  unpack arm64 "$root" python3.11 libstdc++6
+  micromamba create --quiet --yes --prefix "$root/usr/local" --platform linux-aarch64 \
+    -c conda-forge "python=$version"
+  unpack arm64 "$root" libc6 libstdc++6
   # The CPU is a Raspberry Pi 5's. With the host's cpuinfo, importing onnxruntime crashes.
   mkdir -p "$root/proc"
   for core in $(seq 0 $(($(nproc --all) - 1))); do
@@ -36,19 +42,19 @@ if [ ! -x "$root/usr/bin/python" ]; then
     echo
   done >"$root/proc/cpuinfo"
   # With -0, this script becomes sys.executable, so child processes are emulated too.
-  cat >"$root/usr/bin/python" <<EOF
+  cat >"$python" <<EOF
 #!/bin/sh
-exec "$folder/qemu/usr/bin/qemu-aarch64-static" -cpu cortex-a76 -L "$root" -0 "\$0" "$root/usr/bin/python3.11" "\$@"
+exec "$folder/qemu/usr/bin/qemu-aarch64-static" -cpu cortex-a76 -L "$root" -0 "\$0" "$root/usr/local/bin/python$version" "\$@"
 EOF
-  chmod +x "$root/usr/bin/python"
+  chmod +x "$python"
 fi
 
 # Later releases of PyTorch for ARM bring several gigabytes of CUDA.
-uv pip install --quiet --python-platform aarch64-manylinux_2_36 --python-version 3.11 \
+uv pip install --quiet --python-platform aarch64-manylinux_2_36 --python-version "$version" \
   --only-binary :all: --target "$packages" --editable "$checkout[dashboard,demo,llm,tables]" torch==2.9.1
 
 # Compiling is ten times as slow under emulation. The omitted folders are hardly ever imported.
-/usr/bin/python3.11 -m compileall -qq -x '/tests?/|/testing/_internal/|/transformers/models/(?!auto/|llama/)' \
-  "$root/usr/lib/python3.11" "$packages" "$checkout/src" || true
+"python$version" -m compileall -qq -x '/tests?/|/testing/_internal/|/transformers/models/(?!auto/|llama/)' \
+  "$root/usr/local/lib/python$version" "$checkout/src" || true
 
-OTHER_PYTHON="$root/usr/bin/python" exec "$@"
+OTHER_PYTHON="$python" exec "$@"

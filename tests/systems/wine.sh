@@ -7,6 +7,7 @@
 set -euo pipefail
 root="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)"
 folder="$(realpath -m "${WINE_FOLDER:-$root/.venv-wine}")"
+version="$(cat "$root/.python-version")"
 export WINEPREFIX="$folder/prefix" WINEDEBUG=-all
 c="$WINEPREFIX/drive_c"
 
@@ -23,9 +24,9 @@ install_python() {
   rm -rf "$WINEPREFIX"
   WINEDLLOVERRIDES='mscoree=;mshtml=' wine wineboot --init
   wine winecfg -v win10
-  micromamba create --quiet --yes --prefix "$c/py" --platform win-64 -c conda-forge python=3.12 pip
+  micromamba create --quiet --yes --prefix "$c/py" --platform win-64 -c conda-forge "python=$version" pip
   # On Linux, micromamba puts pure Python packages where Linux would look for them.
-  mv "$c"/py/lib/python3.12/site-packages/* "$c/py/Lib/site-packages/"
+  mv "$c/py/lib/python$version"/site-packages/* "$c/py/Lib/site-packages/"
   rm -r "$c/py/lib"
   # Wine lacks a function that Python's WMI module calls, and a DLL that Rust extensions need.
   rm "$c/py/DLLs/_wmi.pyd"
@@ -33,7 +34,7 @@ install_python() {
     >"$folder/random.def"
   ld -m i386pep --shared -e 0 -o "$c/windows/system32/bcryptprimitives.dll" "$folder/random.def"
   run_python 'C:\py\python.exe' -m venv --system-site-packages --without-pip 'C:\venv'
-  touch "$folder/has-python"
+  touch "$folder/has-python$version"
 }
 
 # The wheel provides coterie.exe and the metadata. The tests put the checkout's code ahead of it.
@@ -41,7 +42,7 @@ install_packages() {
   need uv
   rm -rf "$c/wheel"
   uv build --quiet --wheel --out-dir "$c/wheel" "$root"
-  uv pip install --quiet --python-platform x86_64-pc-windows-msvc --python-version 3.12 \
+  uv pip install --quiet --python-platform x86_64-pc-windows-msvc --python-version "$version" \
     --only-binary :all: --target "$c/py/Lib/site-packages" \
     -c "$root/constraints.txt" -c "$root/constraints-libraries.txt" \
     -r "$root/pyproject.toml" --extra demo --extra dashboard --extra llm
@@ -85,6 +86,7 @@ mkdir -p "$folder"
 # Leaving out mountmgr.sys makes it much cheaper to look up a file.
 cat >"$folder/wine" <<END
 #!/bin/sh
+version="$(cat "$root/.python-version")"
 export WINEPREFIX='$WINEPREFIX' WINEDEBUG=-all WINEPATH='C:\\venv\\Scripts;C:\\py;C:\\py\\Library\\bin'
 export WINEDLLOVERRIDES='mscoree=;mshtml=;winedbg.exe=;mountmgr.sys=;ucrtbase,msvcp140,msvcp140_1,msvcp140_2,\
 msvcp140_atomic_wait,vcruntime140,vcruntime140_1,concrt140=n,b'
@@ -98,6 +100,7 @@ END
 # Wine's services start here, because they would keep the pipes of a test's command open.
 cat >"$folder/restart" <<END
 #!/bin/sh
+version="$(cat "$root/.python-version")"
 export WINEPREFIX='$WINEPREFIX'
 wineserver --kill
 wineserver --wait
@@ -107,9 +110,9 @@ END
 chmod +x "$folder"/{wine,python,restart}
 
 trap 'wineserver --kill || true' EXIT
-[ -e "$folder/has-python" ] || install_python
+[ -e "$folder/has-python$version" ] || install_python
 "$folder/restart"
-pins="$(cat "$root"/{pyproject.toml,constraints.txt,constraints-libraries.txt} | cksum)"
+pins="$(cat "$root"/{.python-version,pyproject.toml,constraints.txt,constraints-libraries.txt} | cksum)"
 if [ "$(cat "$folder/pins" 2>/dev/null)" != "$pins" ]; then
   install_packages 2>&1 </dev/null | cat
   echo "$pins" >"$folder/pins"

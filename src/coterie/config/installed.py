@@ -65,6 +65,7 @@ EXTRAS: dict[str, tuple[str, str]] = {
     **{name: (name, "track") for name in TRACKERS},
 }
 INDEPENDENT_EXTRAS = ("libraries", "tasks", "track")  # Each of their packages works alone.
+NEED_PYTHON_3_14 = ("dp_accounting", "keras", "onnxruntime", "ray")  # as in pyproject.toml
 REPLICA_PACKAGES = ("orjson", "prometheus_client")
 HUB_MODEL_EXTRAS = ("transformers", "av", "gguf", "jsonschema", "llguidance", "llvmlite")
 
@@ -99,8 +100,23 @@ def require_package(package: str, user: str, extra: str = "", remedy: str = "") 
     if _is_installed(package):
         return
     name, _ = EXTRAS.get(package, (package, ""))
-    remedy = remedy or f"Install it with: {install_command(package, extra)}"
+    remedy = remedy or install_remedy(package, extra)
     raise JobError(f"The package {name} is not installed, but {user} needs it. {remedy}")
+
+
+def needs_other_python(package: str) -> bool:
+    """Return whether a package, or one that it depends on, has no wheels for this Python."""
+    return package in NEED_PYTHON_3_14 and sys.version_info >= (3, 15)
+
+
+def install_remedy(package: str, extra: str = "") -> str:
+    """Say how to get one of the optional packages."""
+    if needs_other_python(package):
+        return (
+            "It cannot be installed for this version of Python. Use Python 3.14, and install "
+            f"Coterie there with the extra `{EXTRAS[package][1]}`."
+        )
+    return f"Install it with: {install_command(package, extra)}"
 
 
 def install_command(package: str, extra: str = "") -> str:
@@ -143,7 +159,7 @@ def _is_installed(package: str) -> bool:
 def install_advice(module: str) -> str:
     """Say how to get a module that a user imports. Anyone may own the package of that name."""
     if module in EXTRAS:
-        return f"Install it with: {install_command(module)}"
+        return install_remedy(module)
     advice = (
         "If the module is yours, add the folder that contains it to PYTHONPATH. Otherwise, install "
         f"the library that provides it for {sys.executable}."

@@ -244,9 +244,9 @@ def other_versions(
         The differences in Python and PyTorch, of which each machine has its own build, and those
         in the packages that a machine could install.
 
-    >>> other_versions({"python": "3.11.2", "torch": "2.9", "numpy": "2.1"},
-    ...                {"python": "3.12.1", "torch": "2.9+cpu", "numpy": "1.26"})
-    (['python 3.12.1 instead of 3.11.2'], ['numpy 1.26 instead of 2.1'])
+    >>> other_versions({"python": "3.14.2", "torch": "2.9", "numpy": "2.6"},
+    ...                {"python": "3.15.1", "torch": "2.9+cpu", "numpy": "2.3"})
+    (['python 3.15.1 instead of 3.14.2'], ['numpy 2.3 instead of 2.6'])
     """
 
     def release(name: str, version: str) -> list[str]:

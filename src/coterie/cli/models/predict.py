@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from enum import StrEnum
-from itertools import islice
+from itertools import batched
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -95,7 +95,7 @@ def _print(
     if lines is None:
         found = as_json_values([*rows])
         write_output({"model": model.name, "version": model.version, "answers": found}, ())
-    while block := [*islice(lines or (), 1000)]:
+    for block in batched(lines or (), 1000, strict=False):
         check_encodable("".join(block))
         write_output(None, block)
 

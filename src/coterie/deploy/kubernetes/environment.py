@@ -11,7 +11,14 @@ from pathlib import Path
 from packaging.requirements import Requirement
 
 from coterie.config.hub_specs import HubSpec
-from coterie.config.installed import EXTRAS, INDEPENDENT_EXTRAS, requirements_of, task_extras
+from coterie.config.installed import (
+    EXTRAS,
+    INDEPENDENT_EXTRAS,
+    needs_other_python,
+    require_package,
+    requirements_of,
+    task_extras,
+)
 from coterie.config.job import Job
 from coterie.config.user_code import called_names
 from coterie.workspaces.packages import find_packages
@@ -55,6 +62,9 @@ def find_environment(
         each for each in map(Requirement, metadata.requires("coterie") or ()) if not each.marker
     ]
     modules = [*task_extras(job), *job.track] if job else []
+    needed = [*modules, *chosen & {"ray"}, *(job.privacy.packages if job and job.privacy else ())]
+    for module in filter(needs_other_python, needed):  # The image gets this version of Python.
+        require_package(module, "the image")
     for module in modules:
         name, extra = EXTRAS.get(module, (module, ""))
         if extra and extra not in INDEPENDENT_EXTRAS:

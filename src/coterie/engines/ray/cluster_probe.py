@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Literal
 
 from coterie.config.engine import ALL, AUTO, LOCAL, Engine
-from coterie.config.installed import install_command, require_package
+from coterie.config.installed import install_remedy, require_package
 from coterie.config.job import Job, parse_job
 from coterie.engines.processes.activity import read_to_end
 from coterie.engines.ray.placement import (
@@ -64,8 +64,8 @@ def resolve_ray_job(job: Job) -> Job:
     """
     if find_spec("ray") is None:
         raise JobError(
-            "`engine.kind: ray` needs Ray, which is not installed. Run "
-            f"{install_command('ray')} here and on the nodes."
+            "`engine.kind: ray` needs Ray here and on the nodes, but it is not installed. "
+            f"{install_remedy('ray')}"
         )
     engine = job.engine
     agents = job.agents

@@ -202,7 +202,7 @@ def _write_program(program: ExportedProgram, path: Path) -> Predict:
 
 
 def _write_onnx(program: ExportedProgram, model: TorchModel, path: Path) -> Predict:
-    for package in ("onnxscript", "onnxruntime"):
+    for package in ("onnxruntime", "onnxscript"):
         require_package(package, "--to onnx")
     onnxruntime = import_onnxruntime()
     names = [each.name for each in model.signature.inputs]

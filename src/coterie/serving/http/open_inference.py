@@ -9,12 +9,11 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Annotated, Any, NotRequired
+from typing import Annotated, Any, NotRequired, TypedDict
 
 import numpy as np
 import orjson
 from pydantic import Field, TypeAdapter, ValidationError, with_config
-from typing_extensions import TypedDict
 
 from coterie.config.validation import quoted_value
 from coterie.data.samples.arrays import TensorSpec, as_objects
