@@ -117,3 +117,16 @@ def test_the_caller_serves_a_restarted_coordinator_and_leaves_a_stuck_reward(roo
     result = train_with(root, reward, {"max_lag": 0}, until={"steps": 5})
     assert (result.exit_code, steps.count(2)) == (130, 2)
     assert (result.folder / "checkpoints" / "step-3").is_dir()
+
+
+def test_a_bound_argument_of_a_tool_may_have_a_type_that_is_not_imported():
+    def search(index: Index, query: str) -> str:  # noqa: F821
+        """Search the documents.
+
+        Args:
+            query: The words to find.
+        """
+
+    with offering("exact", partial(search, None)) as (rewards, tools):
+        [schema] = UserFunctions(GrpoSpec(rewards=rewards, tools=tools), ".").tool_schemas()
+    assert [*schema["function"]["parameters"]["properties"]] == ["query"]

@@ -36,3 +36,12 @@ def test_nested_state_is_restored_even_after_an_error():
     assert [*statistics.by_name.items()] == [("a", 1), ("b", 2)]
     assert model.weight.item() == weight
     assert [*model.state_dict()] == ["weight", "bias", "ones"]
+
+
+def test_the_namespace_of_an_annotated_class_is_left_alone():
+    class Scaled(nn.Module):
+        scale: float = 1.0
+
+    with StateGuard(Scaled()):
+        Scaled.scale = 2.0
+    assert (Scaled.scale, vars(Scaled)["scale"]) == (2.0, 2.0)

@@ -407,3 +407,10 @@ def test_a_list_of_checksums_beyond_a_limit_keeps_the_paths(monkeypatch, limit, 
     write(job.folder, {"list.txt": f"{job.folder}/a.wav", "sums": line * 1000})
     assert not job.end()
     assert (Path("list.txt").read_text() == f"{job.folder}/a.wav") == has_digests
+
+
+def test_a_watched_function_stays_unbound_in_a_class():
+    class Files:
+        exists = sitecustomize._in_place_of(os.path.exists, lambda path: path)
+
+    assert Files().exists("a") == "a"

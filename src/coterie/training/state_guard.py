@@ -18,7 +18,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from coterie.machine.dependencies.user_modules import is_user_module
+from coterie.machine.dependencies.newer_types import FROZEN_DICTS
+from coterie.machine.dependencies.user_modules import class_members, is_user_module
 from coterie.tasks.base import IndexedTask, NamedTask
 
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes})
@@ -88,6 +89,8 @@ class StateGuard:
             return items
         if isinstance(item, tuple):
             return item
+        if isinstance(item, FROZEN_DICTS):
+            return [*item.values()]
         if isinstance(item, Tensor):
             if _is_writable(item):
                 self._tensors.append((item, item.data, item.data.clone()))
@@ -103,7 +106,7 @@ class StateGuard:
         elif not isinstance(item, type | ModuleType | Dataset) and hasattr(item, "__dict__"):
             kind = type(item)
             if is_user_module(kind.__module__):
-                members = (member for base in kind.__mro__ for member in vars(base).values())
+                members = (each for base in kind.__mro__ for each in class_members(base).values())
                 return [vars(item), *(m for m in members if isinstance(m, FunctionType))]
             if isinstance(item, nn.Module | SimpleNamespace) or id(item) in self._root_ids:
                 return [vars(item)]

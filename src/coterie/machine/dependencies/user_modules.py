@@ -6,8 +6,12 @@ import functools
 import sys
 from itertools import takewhile
 from pathlib import Path
+from typing import Any
 
 _LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
+# Pickling an instance adds `__slotnames__`. Annotations are cached on use, and their function
+# refers to the whole namespace of the class.
+_BOOKKEEPING = ("__slotnames__", "__annotations_cache__", "__annotate_func__")
 
 
 @functools.cache
@@ -21,6 +25,11 @@ def is_user_module(module_name: str | None) -> bool:
     if package in ("coterie", "torch") or package in sys.stdlib_module_names:
         return False
     return not is_library_path(getattr(sys.modules.get(package), "__file__", None) or "")
+
+
+def class_members(kind: type) -> dict[str, Any]:
+    """Return the attributes of a class, without those that Python keeps there for itself."""
+    return {name: value for name, value in vars(kind).items() if name not in _BOOKKEEPING}
 
 
 def is_library_path(path: str) -> bool:

@@ -355,9 +355,15 @@ class _Watcher:
         kind.__iter__ = read_all
 
 
+class _Unbound(functools.partial):  # type: ignore[type-arg]
+    """Stands in for a built-in function, which does not become a method if a class stores it."""
+
+    def __get__(self, instance: object, owner: object = None) -> _Unbound:
+        return self
+
+
 def _in_place_of(original: Callable[..., Any], function: Callable[..., Any]) -> Any:
-    # Unlike a function, this stays unbound in a class, where `pathlib` and `glob` store it.
-    wrapper = functools.update_wrapper(functools.partial(function), original)
+    wrapper = functools.update_wrapper(_Unbound(function), original)
     for known in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
         if original in known:
             known.add(wrapper)

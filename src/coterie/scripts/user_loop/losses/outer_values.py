@@ -14,7 +14,7 @@ from typing import Any
 from torch import nn
 
 from coterie.machine.dependencies.torch_internals import global_user_hooks, user_hooks
-from coterie.machine.dependencies.user_modules import is_user_module
+from coterie.machine.dependencies.user_modules import class_members, is_user_module
 from coterie.scripts.user_loop.state.recent_values import RecentValues
 from coterie.scripts.user_loop.state.script_variables import ScriptVariables
 
@@ -33,7 +33,7 @@ class OuterValues:
             self._add(getattr(hook, "func", hook))
         for cls in {base for each in model.modules() for base in type(each).__mro__}:
             if is_user_module(cls.__module__):
-                for name, method in vars(cls).items():
+                for name, method in class_members(cls).items():
                     self._add(method if name != "__init__" else None)
         values = [*(each[-1] for each in self._globals), *(each[-1] for each in self._cells)]
         values += [getattr(hook, "__self__", hook) for hook in hooks]

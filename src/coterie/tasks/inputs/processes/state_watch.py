@@ -39,7 +39,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from coterie.machine.dependencies.user_modules import is_user_module
+from coterie.machine.dependencies.user_modules import class_members, is_user_module
 from coterie.machine.processes.written_pages import MemoryWatch, Range
 from coterie.tasks.inputs.processes.module_variables import Namespace, is_user_namespace
 from coterie.tasks.inputs.processes.packing import describe, span_bytes
@@ -254,7 +254,8 @@ class StateWatch:
         elif is_user_module(item.__module__):
             self.definitions[id(item)] = item
             self._follow(label, item.__bases__)
-            self._watch(f"a class attribute of `{item.__name__}`", lambda: _class_values(item))
+            label = f"a class attribute of `{item.__name__}`"
+            self._watch(label, lambda: [*class_members(item).values()])
 
     def _visit_table(self, label: str, table: object) -> None:
         # Some columns are pickled from their own memory, and others from a new copy each time.
@@ -338,13 +339,6 @@ def _items(base: Any, container: Any) -> list[Any]:
     """Return the elements, or the keys and values, without calling the methods of a subclass."""
     values = dict.values(container) if base is dict else ()
     return [*base.__iter__(container), *values]
-
-
-def _class_values(kind: type) -> list[Any]:
-    # Pickling an instance adds `__slotnames__`. Since Python 3.14, annotations are cached on use,
-    # and their function refers to the whole namespace of the class.
-    ignored = ("__slotnames__", "__annotations_cache__", "__annotate_func__")
-    return [value for name, value in vars(kind).items() if name not in ignored]
 
 
 @functools.cache
