@@ -14,7 +14,7 @@ PRIVATE = re.compile(r"(?<![^.:])_[a-zA-Z]\w*")  # one part of a dotted name
 # Python, IPython or Weights & Biases document these, in spite of their underscore.
 DOCUMENTED = {
     *("_asdict", "_fields", "_make", "_replace", "_exit", "_getframe", "_current_frames"),
-    *("_fields_", "_repr_png_", "_timestamp"),
+    *("_fields_", "_repr_png_", "_timestamp", "_winapi"),
 }
 # These only look as if they belonged to a library.
 OWN = {

@@ -121,7 +121,7 @@ def test_every_check_can_find_something() -> None:
 @pytest.mark.parametrize(
     "change",
     [
-        {"versions": versions(torch="2.10.0a0+gitf00", pyzmq="26.0.0", numpy="10.0")},
+        {"versions": versions(torch="2.10.0a0+gitf00", pyzmq="27.0.0", numpy="10.0")},
         {"machine": replace(BOX, quota_cores=4.0)},
         {"machine": replace(BOX, affinity_cores=3), "reported_cores": 64},
         {"machine": GPU_BOX, "has_nvidia_smi": True, "devices": Devices("cuda", GPU_BOX.gpus)},

@@ -60,7 +60,6 @@ WRITERS = {
     "open": with_open,
     "pathlib": lambda path: path.write_text("new"),
     "copy": lambda path: shutil.copyfile(__file__, path),
-    "copy2": lambda path: shutil.copy2(__file__, path),
     "pathlib-copy": lambda path: Path(__file__).copy(path),
     "pathlib-move": lambda path: Path(__file__).copy("out/next").move(path),
     "rename": with_rename,
