@@ -71,7 +71,7 @@ def test_entities_of_long_texts_are_found_written_and_scored():
     response = post(json={"instances": TEXTS})
     assert [each["entities"] for each in response["results"]] == wanted
     assert np.shape(response["predictions"]) == (3, 16, 4)
-    cells = pd.read_csv(coterie.predict("model", "rows.jsonl", "out.csv")).iloc[:, -1]
+    cells = pd.read_csv(coterie.predict("model", "rows.jsonl", "out.csv"))["entities"]
     assert [*map(json.loads, cells)] == wanted
     cells = pd.read_parquet(coterie.predict("model", "rows.jsonl", "out.parquet"))["entities"]
     assert [*map(list, cells)] == wanted
