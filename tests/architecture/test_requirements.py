@@ -60,7 +60,10 @@ def test_the_classifiers_begin_with_the_oldest_python():
 
 
 def test_the_selection_for_other_versions_names_existing_tests():
-    for selected in [*VERSIONS["selected_tests"](*VERSIONS["OLDEST_TESTS"]), *VERSIONS["GPU_TESTS"]]:
+    for selected in [
+        *VERSIONS["selected_tests"](*VERSIONS["OLDEST_TESTS"]),
+        *VERSIONS["GPU_TESTS"],
+    ]:
         path, *names = selected.partition("[")[0].split("::")
         assert (ROOT / path).exists(), selected
         for name in names:
