@@ -24,6 +24,30 @@ class Labels(torch.utils.data.Dataset):
 def net():
     return torch.nn.Linear(1, 1)
 """
+NATIVE_DATA = """
+import pyarrow, torch
+
+def Labels():
+    labels = [[float(pyarrow.OSFile(f"labels/{index}.txt").read())] for index in range(200)]
+    return torch.utils.data.TensorDataset(torch.ones(200, 1), torch.tensor(labels))
+
+def net():
+    model = torch.nn.Linear(1, 1)
+    if pyarrow.OSFile("labels/103.txt").read() == b"1":
+        model.weight.register_hook(lambda gradient: open("trained-on-outdated", "w").close())
+    return model
+"""
+PARTS = """
+import os, pathlib, pyarrow.dataset, torch.distributed as dist
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+os.makedirs("parts", exist_ok=True)
+pathlib.Path(f"parts/{rank}.csv").write_text(f"y\\n{rank + 1}\\n")
+dist.barrier()
+total = sum(pyarrow.dataset.dataset("parts", format="csv").to_table()["y"].to_pylist())
+pathlib.Path(f"sum-{rank}.txt").write_text(str(total))
+dist.barrier()
+"""
 SCRIPT = """
 import coterie, torch, data
 model = data.net()
@@ -43,7 +67,8 @@ DDP = """
 torch.distributed.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(model)
 sampler = torch.utils.data.DistributedSampler(samples, shuffle=False)
-loader = torch.utils.data.DataLoader(samples, 10, sampler=sampler, num_workers=1)
+workers = {"num_workers": 1, "multiprocessing_context": "fork"}
+loader = torch.utils.data.DataLoader(samples, 10, sampler=sampler, **workers)
 """
 JOB = """
 name: train
@@ -90,12 +115,35 @@ def test_an_agent_receives_the_samples_if_it_may(hosts):
     assert "on laptop differs from the first machine's, so laptop receives" in run.output
 
 
-def test_ranks_continue_without_that_machine(hosts):
+@pytest.mark.parametrize("is_native", [False, True])
+def test_ranks_continue_without_that_machine(hosts, is_native):
     owner, laptop = hosts
+    for host in hosts if is_native else ():
+        (host.folder / "data.py").write_text(NATIVE_DATA)
     run = owner.start("run", *OPTIONS, "--ranks", 2, "ddp.py")
-    laptop.start("join", run.await_output(CODE)[1])
+    joined = laptop.start("join", run.await_output(CODE)[1])
     assert run.wait() == 0, run.output
     assert "Its copy of labels/103.txt differs" in run.output
+    assert "was lost" not in run.output
+    assert joined.wait() != 0
+    assert "Its copy of labels/103.txt differs" in joined.output
     events = read(owner.folder / "runs/ddp/events.jsonl")
     placements = [event["ranks"] for event in events if event["kind"] == "ranks"]
     assert placements == [{"agent-0": [0], "laptop": [1]}, {"agent-0": [0, 1]}]
+
+
+@pytest.mark.parametrize("option", ["--share-data", "--no-share-data"])
+def test_native_code_finds_the_files_of_other_ranks_or_the_run_stops(hosts, option):
+    owner, laptop = hosts
+    for host in hosts:
+        (host.folder / "parts.py").write_text(PARTS)
+    run = owner.start("run", *OPTIONS, "--ranks", 2, option, "parts.py")
+    joined = laptop.start("join", run.await_output(CODE)[1])
+    assert bool(run.wait()) == (option == "--no-share-data"), run.output
+    joined.wait()
+    if option == "--share-data":
+        assert (owner.folder / "sum-1.txt").read_text() == "3"
+    else:
+        assert "on laptop may have read parts/0.csv" in run.output
+        assert not (laptop.folder / "parts/0.csv").exists()
+        assert (owner.folder / "parts/0.csv").read_text() == "y\n1\n"

@@ -6,10 +6,14 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
+import numpy as np
+import pyarrow
 import pytest
 import torch
+from pyarrow import csv, dataset, fs
 from safetensors.torch import load_file, save_file
 
 from coterie.errors import TrainingError
@@ -183,3 +187,93 @@ def test_without_sharing_data_each_machine_can_write_its_own_copy(run, text):
     run.barrier()
     with run.rank("laptop"):
         assert Path("out/data").read_text() == text
+
+
+def import_native_code():
+    sys.audit("import", "pyarrow.lib", pyarrow.lib.__file__, None, None, None)
+
+
+@pytest.mark.parametrize("is_imported_first", [True, False])
+def test_native_code_finds_a_file_that_nothing_has_checked(run, is_imported_first):
+    with run.rank("laptop"):
+        if is_imported_first:
+            import_native_code()
+    share(run, a="y\n1", b="y\n2")
+    with run.rank("laptop"):
+        if not is_imported_first:
+            import_native_code()
+        assert (
+            dataset.FileSystemDatasetFactory(
+                fs.LocalFileSystem(), fs.FileSelector("out"), dataset.CsvFileFormat()
+            )
+            .finish()
+            .count_rows()
+            == 2
+        )
+    assert run.finish() == ""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Only Linux shows native reads.")
+@pytest.mark.parametrize("is_read", [True, False])
+@pytest.mark.parametrize("cause", ["own copy", "earlier version", "withheld"])
+def test_a_run_fails_if_native_code_reads_a_file_that_cannot_arrive(tmp_path, run, cause, is_read):
+    if cause == "own copy":
+        (tmp_path / "other/laptop/out").mkdir(parents=True)
+        (tmp_path / "other/laptop/out/a").write_text("y\n1")
+        run = TwoFolders(tmp_path / "other")
+    run.hub.shares_data = cause == "own copy"
+    with run.rank("laptop"):
+        import_native_code()
+        if cause == "earlier version":
+            os.mkdir("out")
+            Path("out/a").write_text("y\n1")
+    run.barrier()
+    for text in ("y\n2", "y\n3"):
+        share(run, a=text)
+    with run.rank("laptop"), suppress(pyarrow.ArrowInvalid):
+        assert os.listdir("out") == ["a"]
+        if is_read:
+            csv.read_csv("out/a")
+    run.barrier()
+    run.finish()
+    assert ("on laptop may have read out/a" in run.hub.failure) == is_read
+    assert contents(run.desk) == {"out/a": "y\n3"}
+    assert contents(run.laptop) == ({} if cause == "withheld" else {"out/a": "y\n1"})
+
+
+def test_a_checkpoint_replaces_its_placeholder(run):
+    run.hub.shares_data = False
+    with run.rank("laptop"):
+        import_native_code()
+    share(run, model="Record-4711")
+    with run.rank("desk"), run.watchers["desk"].saving_state():
+        Path("out/model").write_text("weights")
+    run.barrier()
+    assert (run.finish(), contents(run.laptop)) == ("", {"out/model": "weights"})
+
+
+def test_without_sharing_data_a_checkpoint_may_hold_a_history_and_random_states(run):
+    run.hub.shares_data = False
+    with run.rank("desk"), mark_saved_state(run.watchers["desk"]):
+        model = torch.nn.Linear(3, 5)
+        optimizer = torch.optim.SGD(model.parameters())
+        for _ in range(7):
+            optimizer.step()
+        words = np.random.RandomState(0).get_state()
+        state = {"model": model.state_dict(), "numpy": [words, torch.tensor(words[1].tolist())]}
+        torch.save(state | {"losses": np.ones(7), "by epoch": torch.ones(2)}, "last.pt")
+        torch.save(state | {"targets": torch.ones(8)}, "targets.pt")
+        with open("partial", "wb") as file:
+            torch.save(state | {"labels": torch.arange(4)}, file)
+        os.rename("partial", "labels.pt")
+    with run.rank("desk"), mark_saved_state(run.watchers["desk"]):  # The script resumes.
+        optimizer = torch.optim.SGD(torch.nn.Linear(3, 5).parameters())
+        state = torch.load("last.pt", weights_only=False)
+        optimizer.step()
+        torch.save(state | {"losses": np.ones(8)}, "next.pt")
+    run.barrier()
+    with run.rank("laptop"):
+        assert all(Path(name).read_bytes() for name in ("last.pt", "next.pt"))
+        for name in ("targets", "labels"):
+            with pytest.raises(TrainingError, match=f"Its entry '{name}' may hold data"):
+                torch.load(f"{name}.pt")

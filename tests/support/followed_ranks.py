@@ -20,6 +20,7 @@ from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.restore import catch_up, follow, saving
 from coterie.scripts.ranks.restore.follow import following_training
+from coterie.scripts.ranks.restore.peers import Peers
 from coterie.scripts.ranks.restore.quiet import QuietScript
 from coterie.scripts.write_watcher import WriteWatcher
 from tests.support.forks import PATIENCE_S, await_exit, fork
@@ -96,6 +97,7 @@ class Attempt:
     terminates: bool = False
     began_s: float = 0.0
     strategy: str = "auto"
+    joined_machine: str = ""  # of rank 1, in a run that shares no data
 
     def run(self, **options):
         self.cwd.mkdir(exist_ok=True)
@@ -148,6 +150,15 @@ class Attempt:
         )
         origin = {"is_restoring": bool(self.restore), "earlier_since_s": self.began_s}
         origin["strategy"] = self.strategy
+        if self.joined_machine:
+            origin |= {"shares_data": False, "joined_machine": self.joined_machine * rank}
+            receive = Peers._receive
+
+            def record(peers, sender):
+                link.record(f"received by {rank}", repr(tree := receive(peers, sender)))
+                return tree
+
+            Peers._receive = record
         if self.restore and not rank:
             origin["restore_folder"] = self.folder / "restore"
         link.is_termination_requested = self.terminates

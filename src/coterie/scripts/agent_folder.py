@@ -90,7 +90,9 @@ class AgentFolder:
             mark_saved_state(watcher)
         if sync.files.is_joined:  # A loader's worker cannot use this process's connection.
             server = FileRequestServer(sync.pass_barrier, sync.read)
-            ReadOnDemand(sync.files, partial(fetch_files, server.address), catch_up).install()
+            demand = ReadOnDemand(sync.files, partial(fetch_files, server.address), catch_up)
+            demand.install()
+            demand.provide_for_imported()
         if scan is not None:
             watcher.start_scanning()
         sync.start()

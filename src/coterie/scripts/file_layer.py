@@ -44,7 +44,10 @@ class Calls(Enum):
         *("torch:save", "torch:ScriptModule.save", "torch.export:save"),
         *("safetensors.torch:serialize_file", "safetensors.numpy:serialize_file"),
     )
-    NATIVE_READ = ("torch:jit.load", "safetensors:safe_open", "safetensors.torch:safe_open")
+    NATIVE_READ = (
+        *("torch:jit.load", "torch:from_file", "safetensors:safe_open"),
+        *("safetensors.torch:safe_open", "safetensors.numpy:safe_open"),
+    )
     TORCH_SAVE = ("torch:save",)
     SAVE_WEIGHTS = ("torch:save", "safetensors.torch:save_file")
     DELETE = ("os:remove", "os:unlink", "os:rmdir", "shutil:rmtree")

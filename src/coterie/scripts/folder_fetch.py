@@ -23,6 +23,7 @@ from coterie.runs.folder.written_files import (
     stamp_of,
     with_folders,
 )
+from coterie.scripts.outdated_files import NATIVE_READER
 from coterie.transport.fetch import shared_folder as shared
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.download import Download
@@ -37,6 +38,10 @@ NUM_TRIES = 3  # The writer may replace a file during its download.
 WITHHELD = (
     "It may hold data, so --no-share-data keeps it there. Let each machine write its own copy, or "
     "run without that option"
+)
+ENTRY_WITHHELD = (
+    "Its entry {entry} may hold data, so --no-share-data keeps it there. Save that entry in "
+    "another file, or run without that option"
 )
 NOT_PLACED = (
     "This machine has another file with that name, or it is code, which is never taken from other "
@@ -121,7 +126,7 @@ class FolderFetch:
         own = self._files.own(entry.name)
         # If two machines write a file between the same barriers, a rank may find either version.
         is_rival = own and not own.origin and own.interval == entry.interval != ""
-        return offer._replace(problem=WITHHELD, is_needless=bool(is_rival))
+        return offer._replace(problem=_why_withheld(entry), is_needless=bool(is_rival))
 
     def _wanted_in_advance(self, listed: Sequence[Entry]) -> dict[str, FileInfo | None]:
         """Choose the files that this machine has in some version, and those for native code."""
@@ -140,8 +145,10 @@ class FolderFetch:
         return wanted
 
     def _wanted_by_programs(self) -> dict[str, FileInfo | None]:
-        pids = [each.pid for each in self._files.readers.all().values() if each.pid]
-        return dict.fromkeys(self._fetchable()) if any(map(_runs_program, pids)) else {}
+        readers = self._files.readers.all()
+        pids = [each.pid for each in readers.values() if each.pid]
+        may_read_all = NATIVE_READER in readers or any(map(_runs_program, pids))
+        return dict.fromkeys(self._fetchable()) if may_read_all else {}
 
     def _fetchable(self) -> set[str]:
         return {*filter(self._is_fetchable, self._files.offered.all())}
@@ -172,7 +179,7 @@ class FolderFetch:
                     offers[entry.name] = offer._replace(is_needless=True)
                     failed.remove(entry.name)
             elif entry.is_withheld:
-                offers[entry.name] = offer._replace(problem=WITHHELD)
+                offers[entry.name] = offer._replace(problem=_why_withheld(entry))
             elif entry.has_content and files.own(entry.name):
                 del offers[entry.name]
             elif entry.has_content:
@@ -213,6 +220,10 @@ class FolderFetch:
         shutil.rmtree(folder.incoming, ignore_errors=True)
         failed = {name for name, verdict in verdicts.items() if verdict != "done"}
         return failed | {each.name for each in entries[len(files) :] if problem}
+
+
+def _why_withheld(entry: Entry) -> str:
+    return ENTRY_WITHHELD.format(entry=entry.data_entry) if entry.data_entry else WITHHELD
 
 
 def _runs_program(pid: int) -> bool:

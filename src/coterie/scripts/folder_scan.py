@@ -26,6 +26,7 @@ from coterie.machine.files.own_status import own_lstat
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.written_files import (
     FILE_TIME_ERROR_NS,
+    PLACEHOLDER_STAMP,
     RUN_MARKS,
     Record,
     RecordStore,
@@ -212,7 +213,7 @@ class FolderScan:
     def _is_known(self, file: _File) -> bool:
         """Return whether audit events or another machine explain a file's present content."""
         files = self._files
-        if not files.is_watched(file.name):
+        if file.stamp == PLACEHOLDER_STAMP or not files.is_watched(file.name):
             return True
         record = files.records.get(file.name)
         if record and (record.state == "open" or file.stamp in (record.stamp, record.replaced)):

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 
 from coterie.errors import CoterieError, quoted
@@ -26,6 +27,7 @@ from coterie.runs.folder.written_files import (
     timestamp_ns,
 )
 from coterie.scripts.folder_fetch import ABSENCE_S, FolderFetch
+from coterie.scripts.outdated_files import OutdatedFiles
 from coterie.scripts.saving import paths_being_saved
 from coterie.scripts.write_watcher import unwatched
 from coterie.transport.fetch import shared_folder as shared
@@ -74,6 +76,7 @@ class FolderSync:
         self.files = WrittenFiles(project, folder)
         self._folder = shared.SharedFolder(self.files, client.name, is_hub=False)
         self._fetch = FolderFetch(client, self._folder)
+        self._outdated = OutdatedFiles(self.files)
         self.is_main = is_main
         self._may_write = is_main is None
         self._is_current = False
@@ -127,6 +130,7 @@ class FolderSync:
             if fetches:
                 self.fetch(is_at_barrier=True)
             else:
+                self._check_reads()
                 self.send(is_last=False, is_at_barrier=True)
                 self.report()
 
@@ -138,6 +142,8 @@ class FolderSync:
             self._closed = True
             with self._lock, suppress(CoterieError, OSError):
                 self.send(is_last=True)
+            with self._lock, suppress(OSError):
+                self._outdated.close()
             self._left.set()
             status = self._status(self._new_uses())
             with suppress(CoterieError):
@@ -181,6 +187,7 @@ class FolderSync:
         with self._lock:
             if self._closed:
                 return
+            self._check_reads()
             self._catch_up()
             if (order := self._order) in ("", self._done_order):
                 self.send(is_last=False)
@@ -195,6 +202,11 @@ class FolderSync:
                 problem = f"{self._client.name} could not exchange the script's files"
                 self._notes.append(f"{problem}: {quoted(error)}")
             self._done_order = order
+
+    def _check_reads(self) -> None:
+        if self._outdated.has_reads():
+            with self._turn():
+                self._outdated.check()
 
     def _status(self, uses: list[FolderUse]) -> FolderStatus:
         done_order = self._done_order  # It is read first, because the notes must precede it.
@@ -211,6 +223,7 @@ class FolderSync:
             },
             notes=[*map(as_unicode, [*self._notes])],
             stranded=sorted(self._folder.stranded)[:MAX_ANNOUNCED],
+            stale_reads=dict(islice(self._outdated.problems.items(), MAX_ANNOUNCED)),
             uses=[
                 each.model_copy(update={"time_ns": max(0, each.time_ns + self._clock_offset_ns)})
                 for each in uses
@@ -389,7 +402,10 @@ class FolderSync:
                 return
             try:
                 with self._turn():
+                    self._outdated.check()
+                    self._outdated.remove_placeholders({e.name for e in changes if e.is_withheld})
                     self._fetch.apply(changes)
+                    self._outdated.update()
             except OSError as error:
                 raise FetchError(
                     f"Cannot store the script's files in {self.files.project}: {error.strerror}."
@@ -401,6 +417,7 @@ class FolderSync:
         while True:
             with self._lock, self._turn():
                 names = self._fetch.read(names)
+                self._outdated.update()
             if not names:
                 return
             if time.monotonic() > deadline_s:

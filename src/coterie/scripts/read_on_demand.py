@@ -2,6 +2,7 @@
 
 A script uses a file if it opens, checks, renames or deletes it, or lists its folder. A file that
 this machine may not get appears in checks and listings all the same, and reading it is an error.
+A script that runs another program, or imports native code that may read files, uses all of them.
 """
 
 from __future__ import annotations
@@ -16,15 +17,18 @@ from pathlib import PurePosixPath
 from typing import Any
 
 from coterie.errors import TrainingError
+from coterie.machine.dependencies.native_packages import has_unseen_readers, may_read_unseen
 from coterie.runs.folder.offered_files import Offered
 from coterie.runs.folder.written_files import (
     Record,
     WrittenFiles,
     folder_of,
+    is_placeholder,
     names_below,
     with_folders,
 )
 from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
+from coterie.scripts.outdated_files import NATIVE_READER
 from coterie.scripts.ranks.restore.earlier_files import DirectoryEntries
 from coterie.scripts.write_watcher import is_unwatched, unwatched
 
@@ -49,6 +53,7 @@ class ReadOnDemand:
         self._before_access = before_access
         self._prefix = os.path.join(files.project, "")
         self._sorted: tuple[Mapping[str, Offered], list[str]] = {}, []
+        self._has_native_reader = False
 
     def install(self) -> ExitStack:
         """Fetch files in all threads, until the result is closed."""
@@ -66,12 +71,33 @@ class ReadOnDemand:
             Calls.START_PROCESS: self._start_process,
             # These events cover the functions that a library has imported by their names.
             "open": lambda file, _, flags: self._use(file, is_read=not flags & os.O_WRONLY),
+            "import": self._on_import,
             "os.scandir": self._list,
             "os.link": lambda source, *_: self._use(source, is_read=True),
             "sqlite3.connect": lambda file: self._use(file, is_read=True),
             **dict.fromkeys(("subprocess.Popen", "os.posix_spawn"), self._on_program),
         }
         return intercept(Policy.FETCH, handlers)
+
+    def provide_for_imported(self) -> None:
+        """Fetch the files for the native code that this process had imported before `install`."""
+        if has_unseen_readers():
+            self._provide_for_native_code()
+
+    def _on_import(self, module: str, file: str | None, *_: object) -> None:
+        if file and may_read_unseen(module):  # Only the event of a native module has a file.
+            self._provide_for_native_code()
+
+    def _provide_for_native_code(self) -> None:
+        if self._has_native_reader:
+            return
+        self._has_native_reader = True
+        with unwatched():
+            self._files.readers.put(Record(NATIVE_READER, "finished"))
+            due = [(name, self._files.due_offer(name)) for name in self._files.offered.all()]
+            # The agent creates a placeholder for each file that it cannot get.
+            if names := [n for n, each in due if each and not (each.problem and each.own_stamp)]:
+                self._fetch(names)
 
     # -- calls ------------------------------------------------------------------------------------
 
@@ -152,7 +178,9 @@ class ReadOnDemand:
         folder = self._name(given)
         lacking = self._get(name for name in below if folder_of(name) == folder)
         convert: Any = os.fsencode if isinstance(os.fspath(given), bytes) else str
-        names = {convert(PurePosixPath(n).name): o for n, o in lacking.items() if not o.own_stamp}
+        project = self._files.project
+        absent = (n for n, o in lacking.items() if not (o.own_stamp or is_placeholder(project / n)))
+        names = {convert(PurePosixPath(name).name): lacking[name] for name in absent}
         return [_Entry(name, os.path.join(given, name), offer) for name, offer in names.items()]
 
     def _name(self, file: object) -> str | None:

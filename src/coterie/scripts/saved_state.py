@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from functools import partial, reduce
 from types import ModuleType
 from typing import Any
@@ -19,9 +19,11 @@ from torch.nn.modules.module import (
     register_module_buffer_registration_hook,
     register_module_parameter_registration_hook,
 )
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from coterie.machine.dependencies.import_hooks import after_import
 from coterie.machine.dependencies.patching import patched
+from coterie.machine.dependencies.torch_internals import never_compiled
 from coterie.scripts.write_watcher import WriteWatcher
 
 # Libraries save nothing but models and their training state in these functions.
@@ -40,12 +42,17 @@ SAVERS = (
 GENERAL_SAVERS = ("torch:save", "safetensors.torch:save_file")  # They take an object and a file.
 NUM_TWISTER_WORDS = len(random.getstate()[1]) - 1  # in the state of NumPy's global generator
 MAX_CUDA_GENERATOR_BYTES = 16
+MIN_LARGEST_WORD = 1 << 30  # of such a state. Labels and tokens are far smaller.
+MAX_ENTRY_CHARS = 60
+
+type Array = torch.Tensor | np.ndarray[Any, Any]
 
 
-def mark_saved_state(watcher: WriteWatcher) -> ExitStack:
+def mark_saved_state(watcher: WriteWatcher, num_earlier_steps: int = 0) -> ExitStack:
     """Mark the records of the files that hold only state, until the result is closed."""
     stack = ExitStack()
-    shapes = WeightShapes()
+    shapes = WeightShapes(num_earlier_steps)
+    stack.enter_context(register_optimizer_step_post_hook(never_compiled(shapes.count_step)))
     stack.enter_context(register_module_parameter_registration_hook(shapes.add))
     stack.enter_context(register_module_buffer_registration_hook(shapes.add))
 
@@ -55,10 +62,18 @@ def mark_saved_state(watcher: WriteWatcher) -> ExitStack:
 
     def save_object(save: Any, /, *args: Any, **options: Any) -> Any:
         value, file, *_ = *args, *options.values(), None, None
-        with watcher.saving_state(file) if shapes.is_state(value) else nullcontext():
+        if shapes.is_state(value):
+            with watcher.saving_state(file):
+                return save(*args, **options)
+        with watcher.saving_data(file, shapes.data_entry(value)):
             return save(*args, **options)
 
-    for names, replacement in ((SAVERS, save_state), (GENERAL_SAVERS, save_object)):
+    def load_object(load: Any, /, *args: Any, **options: Any) -> Any:
+        shapes.continue_from(value := load(*args, **options))
+        return value
+
+    replacements = {SAVERS: save_state, GENERAL_SAVERS: save_object, ("torch:load",): load_object}
+    for names, replacement in replacements.items():
         for module, _, name in (each.partition(":") for each in names):
             after_import(module, partial(_patch, stack, name, replacement))
     return stack
@@ -76,7 +91,8 @@ def _patch(
 class WeightShapes:
     """The shapes of all parameters and buffers that modules have registered."""
 
-    def __init__(self) -> None:
+    def __init__(self, num_steps: int = 0) -> None:
+        self._num_steps = num_steps  # A history, as of losses, has at most one value for each.
         self._shapes: set[tuple[int, ...]] = set()
         self._lazy: list[torch.Tensor] = []  # Their shapes are known after the first call.
 
@@ -87,8 +103,21 @@ class WeightShapes:
         elif tensor is not None:
             self._shapes.add(tuple(tensor.shape))
 
+    def count_step(self, *_: object) -> None:
+        """Note a step of an optimizer."""
+        self._num_steps += 1
+
+    def continue_from(self, checkpoint: object) -> None:
+        """Count the steps of a loaded checkpoint's history, to which the script will add."""
+        arrays = [*_arrays(checkpoint, set())]
+        if any(map(self._is_weight, arrays)):
+            lengths = (
+                len(each) for each in arrays if _is_series(each) and not self._is_weight(each)
+            )
+            self._num_steps += max(lengths, default=0)
+
     def is_state(self, value: object) -> bool:
-        """Return whether a value has weights, and no array with another shape.
+        """Return whether a value has weights, and otherwise only histories and random states.
 
         >>> shapes, weight = WeightShapes(), torch.ones(3, 2)
         >>> shapes.add(nn.Module(), "weight", weight)
@@ -97,12 +126,33 @@ class WeightShapes:
         >>> shapes.is_state([weight, torch.ones(79, 2)]), shapes.is_state(["Ann"])
         (False, False)
         """
-        arrays = [each for each in _arrays(value, set()) if each.shape and not _is_generator(each)]
-        late = {tuple(each.shape) for each in self._lazy if not nn.parameter.is_lazy(each)}
-        return bool(arrays) and {tuple(each.shape) for each in arrays} <= self._shapes | late
+        arrays = [*_arrays(value, set())]
+        return any(map(self._is_weight, arrays)) and not any(map(self._may_be_data, arrays))
+
+    def data_entry(self, value: object) -> str:
+        """Name the first entry of a dictionary or a list that may hold data, or return "".
+
+        >>> WeightShapes().data_entry({"epoch": 3, "batch": [torch.ones(8, 2)]})
+        "'batch'"
+        """
+        entries = enumerate(value) if isinstance(value, list | tuple) else ()
+        for key, part in value.items() if isinstance(value, Mapping) else entries:
+            if any(map(self._may_be_data, _arrays(part, set()))):
+                return ascii(key)[:MAX_ENTRY_CHARS]
+        return ""
+
+    def _is_weight(self, array: Array) -> bool:
+        late = (each.shape for each in self._lazy if not nn.parameter.is_lazy(each))
+        shape = tuple(array.shape)
+        return bool(shape) and (shape in self._shapes or shape in late)
+
+    def _may_be_data(self, array: Array) -> bool:
+        if not array.shape or self._is_weight(array) or _is_generator(array):
+            return False
+        return not (_is_series(array) and len(array) <= self._num_steps)
 
 
-def _arrays(value: object, seen: set[int]) -> Iterator[torch.Tensor | np.ndarray[Any, Any]]:
+def _arrays(value: object, seen: set[int]) -> Iterator[Array]:
     if isinstance(value, torch.Tensor | np.ndarray):
         yield value
     elif id(value) not in seen and not isinstance(value, type | ModuleType):
@@ -117,9 +167,21 @@ def _arrays(value: object, seen: set[int]) -> Iterator[torch.Tensor | np.ndarray
             yield from _arrays(part, seen)
 
 
-def _is_generator(array: torch.Tensor | np.ndarray[Any, Any]) -> bool:
+def _is_series(array: Array) -> bool:
+    is_real = (
+        array.is_floating_point() if isinstance(array, torch.Tensor) else array.dtype.kind == "f"
+    )
+    return is_real and array.ndim == 1
+
+
+def _is_generator(array: Array) -> bool:
     """Return whether an array has the form of a random generator's state."""
+    if array.shape in ((NUM_TWISTER_WORDS,), (NUM_TWISTER_WORDS + 1,)):  # Python adds a position.
+        return (
+            all(type(each) is int for each in array.tolist())
+            and max(array.tolist()) >= MIN_LARGEST_WORD
+        )
     if not isinstance(array, torch.Tensor):
-        return bool(array.shape == (NUM_TWISTER_WORDS,) and array.dtype == np.uint32)
+        return False
     is_small = array.numel() <= MAX_CUDA_GENERATOR_BYTES
     return array.dtype == torch.uint8 and (is_small or array.shape == torch.get_rng_state().shape)

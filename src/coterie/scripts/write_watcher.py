@@ -73,6 +73,7 @@ class _ThreadState(threading.local):
     opened: list[_Write] | None = None  # by the current call of `open`
     has_opener = False
     saves_state = False
+    data_entry = ""
 
 
 _thread = _ThreadState()
@@ -269,8 +270,7 @@ class WriteWatcher:
         is_outermost = file is None and not _thread.saves_state
         if is_outermost:  # What native code has written so far is something else.
             self.scan(skips_open="all")
-        name = self._name_inside(getattr(file, "name", None)) if hasattr(file, "write") else ""
-        for write in (each for each in self._writes if each.record.name == name and each.is_new):
+        for write in self._new_writes_to(file):
             write.record = replace(write.record, is_state=True)
         before, _thread.saves_state = _thread.saves_state, True
         try:
@@ -279,6 +279,21 @@ class WriteWatcher:
                 self.scan(skips_open="all")
         finally:
             _thread.saves_state = before
+
+    @contextmanager
+    def saving_data(self, file: object, entry: str) -> Iterator[None]:
+        """Note the entry for which an open `file`, or a file of the block, may hold data."""
+        for write in self._new_writes_to(file):
+            write.record = replace(write.record, data_entry=entry)
+        before, _thread.data_entry = _thread.data_entry, entry
+        try:
+            yield
+        finally:
+            _thread.data_entry = before
+
+    def _new_writes_to(self, file: object) -> list[_Write]:
+        name = self._name_inside(getattr(file, "name", None)) if hasattr(file, "write") else ""
+        return [each for each in self._writes if each.record.name == name and each.is_new]
 
     def prepare_barrier(self, is_thorough: bool) -> None:
         """Record all that has been written so far, before the ranks exchange their files.
@@ -442,11 +457,12 @@ class WriteWatcher:
     def _end_on_close(self, file: Any, writes: list[_Write]) -> None:
         buffer = getattr(file, "buffer", file)
         raw = getattr(buffer, "raw", buffer)
+        close_raw = raw.close  # A queued job follows this call too.
 
         def close() -> None:
             vars(raw).pop("close", None)
             try:
-                raw.close()
+                close_raw()
             finally:
                 with suppress(Exception):  # The interpreter may be shutting down.
                     error = sys.exception()
@@ -537,7 +553,7 @@ class WriteWatcher:
         record = replace(record, state="open", pid=os.getpid(), was_finished=was_finished)
         record = replace(record, is_flushed=False, is_appended=appends)
         is_state = _thread.saves_state or (record.is_state and not (truncates or appends))
-        record = replace(record, is_state=is_state, is_renamed=False)
+        record = replace(record, is_state=is_state, data_entry=_thread.data_entry, is_renamed=False)
         if own is None:
             record = replace(record, overwritten=stamp)
         if self.uses:
@@ -619,6 +635,7 @@ class WriteWatcher:
         if record is None and (source in self._created or is_output):
             record = new_record(name, "finished", stamp)
             record = replace(record, is_native=bool(is_output), is_state=_thread.saves_state)
+            record = replace(record, data_entry=_thread.data_entry)
         if record is not None:
             self._note_touched(target, os.path.lexists(target) and not self.files.own(name))
             self._note_created(target)
@@ -628,7 +645,7 @@ class WriteWatcher:
             moved = new_record(name, record.state, record.stamp, record.target)
             moved = replace(moved, written_ns=self._now_ns(), origin=record.origin, pid=record.pid)
             moved = replace(moved, is_native=record.is_native, is_state=record.is_state)
-            moved = replace(moved, is_renamed=bool(record.origin))
+            moved = replace(moved, is_renamed=bool(record.origin), data_entry=record.data_entry)
             earlier = self.files.own(name)
             overwritten = earlier.overwritten if earlier else stamp_of(target)
             self._put(replace(moved, replaced=stamp_of(target), overwritten=overwritten))

@@ -26,9 +26,9 @@ class CopyChecker:
         assert self.job.script is not None
         compared = ComparedPaths(self.job.root, self.job.script.args)
         paths = {name: os.path.abspath(os.path.join(self.job.root, name)) for name in theirs}
-        own = content_digests(filter(compared.name_of, paths.values()))
-        differing = [
-            name for name, path in paths.items() if own.get(path, theirs[name]) != theirs[name]
-        ]
+        paths = {name: path for name, path in paths.items() if compared.name_of(path)}
+        present = [n for n, path in paths.items() if not theirs[n] and os.path.exists(path)]
+        own = content_digests(path for name, path in paths.items() if theirs[name])
+        differing = [n for n, path in paths.items() if own.get(path, theirs[n]) != theirs[n]]
         outdated = (name for name in differing if not was_changed_since(paths[name], start_s))
-        return DifferingCopies(paths=tuple(outdated)).model_dump_json().encode()
+        return DifferingCopies(paths=(*present, *outdated)).model_dump_json().encode()

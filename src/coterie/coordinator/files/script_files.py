@@ -71,6 +71,7 @@ class _Peer:
     complete_ns: int = 0  # the last time at which the run had all of its files
     undeleted: set[str] = field(default_factory=set)  # by it, but not yet on this machine
     is_loss_named: bool = False
+    is_expelled: bool = False
     stranded: set[str] = field(default_factory=set)  # its results that cannot be sent
 
 
@@ -98,6 +99,7 @@ class FolderHub:
         self._new_notes = deque[str]()
         self.notes: list[str] = []  # for the summary
         self.failure = ""  # after `finish`: why the script's files or results cannot be trusted
+        self.stale_read = ""  # why the run must stop at once
         self._doubts = doubts.FileDoubts(self.files)
         self._run_id = self._order = ""
         self._attempt = -1
@@ -134,7 +136,8 @@ class FolderHub:
             self._begin_wait()
         peers = {name: self._peer(name) for name in names}
         late = [name for name, peer in peers.items() if peer.status.done_order != self._order]
-        if awaited := [name for name in late if self._is_present(peers[name])]:
+        leaving = [n for n, each in [*self._peers.items()] if each.is_expelled and n not in peers]
+        if awaited := [name for name in late + leaving if self._is_present(self._peers[name])]:
             self._notify(awaited)
             return False
         if self._order.startswith("send"):
@@ -151,6 +154,11 @@ class FolderHub:
         self._report_incomplete()
         self.tick()
         return True
+
+    def expel(self, name: str) -> None:
+        """Note that the run has sent an agent away, which still sends its last files."""
+        if peer := self._peers.get(name):
+            peer.is_expelled = True
 
     def outdated_files(self) -> list[str]:
         """Name the files whose newest version was lost with its machine."""
@@ -241,7 +249,7 @@ class FolderHub:
         endings = INCOMPLETE_NOTE.format(""), MISSED_NOTE.partition("{}")[2]
         stale_logs = [text for text in self.notes if text.endswith(STALE_LOG_END)]
         self.notes = [text for text in self.notes if not text.endswith((*endings, STALE_LOG_END))]
-        problems = [*stale_logs[:1], *self._doubts.describe()]
+        problems = [*filter(None, [self.stale_read]), *stale_logs[:1], *self._doubts.describe()]
         if names := self._order_check.missed:
             problems.append(MISSED_NOTE.format(shared.name_files(names)))
         if folders := [*filter(self._exists, self._order_check.incomplete)]:
@@ -333,6 +341,12 @@ class FolderHub:
         peer.status, peer.heard_s = status, time.monotonic()
         peer.is_loss_named = False
         peer.stranded.update(status.stranded)
+        if status.stale_reads:
+            names = shared.name_files(status.stale_reads)
+            self.stale_read = printable(
+                f"Native code or another program on {agent} may have read {names}, which another "
+                f"machine has written. {status.stale_reads[min(status.stale_reads)]}."
+            )
         if status.is_sending:
             self.last_sending_s = peer.heard_s
         if gone := peer.reported.difference(status.unsent):

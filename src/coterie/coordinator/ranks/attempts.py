@@ -136,6 +136,7 @@ def _orders(run: RanksRun, nodes: Sequence[Sequence[RankHost]]) -> dict[str, Ran
         shares_gpus=len(set(devices)) < len(devices),
         may_skip=run.may_skip,
         restore_files=tuple(run.snapshot.files) if run.snapshot else (),
+        restore_step=run.snapshot.step if run.snapshot else 0,
         restore_from=run.restore_from,
         restart_name=time.strftime(f"%Y-%m-%d-%H%M%S-attempt-{run.num_attempts}") * is_restart,
         earlier_since_s=began_s or run.first_step_unix_s or timestamp_ns() / 1e9,

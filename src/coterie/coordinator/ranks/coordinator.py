@@ -367,6 +367,9 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 run.outbox.log(events.RunWarning(text=failure.cause))
             self._end("")
         elif not failure.may_retry or self._should_stop:
+            if failure.is_mismatch:
+                stop = messages.Stop(reason=failure.cause, at_once=True, is_mismatch=True)
+                run.outbox.send(failure.unfit_agent, stop)
             run.fail(f"{failure.cause} {failure.remedy}".strip())
         elif self._num_fruitless > MAX_RESTARTS:
             repeats = f"The ranks have failed {self._num_fruitless} times without getting further."
@@ -384,7 +387,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 run.max_ranks[failure.full_agent] = len(attempt.ranks[failure.full_agent]) - 1
             if failure.unfit_agent:
                 reason = f"{failure.cause} {failure.remedy}".strip()
-                self.reject(failure.unfit_agent, reason, run.now_s)
+                run.expel(failure.unfit_agent, reason, failure.is_mismatch)
+                self.handle_loss(failure.unfit_agent, reason, run.now_s)
 
     def _abandon(self, cause: str) -> None:
         self.run.attempt = None

@@ -36,6 +36,7 @@ class Failure:
     is_consequence: bool = False  # of another rank's normal end
     full_agent: str = ""  # has run out of memory
     unfit_agent: str = ""  # cannot run the script, although other agents can
+    is_mismatch: bool = False  # whether that agent's files or libraries are not the run's
 
 
 def find_failure(run: RanksRun, attempt: Attempt) -> Failure:
@@ -63,7 +64,9 @@ def find_failure(run: RanksRun, attempt: Attempt) -> Failure:
         has_other = run.snapshot is not None and run.restore_from == "auto"
         return Failure(cause, has_other, is_from_own_checkpoint=True)
     if end.fault == "mismatch":
-        return Failure(cause, bool(run.statuses.keys() - {agent}), unfit_agent=agent)
+        return Failure(
+            cause, bool(run.statuses.keys() - {agent}), unfit_agent=agent, is_mismatch=True
+        )
     if end.fault == "machine":
         return Failure(cause)
     if not run.is_remote(agent) or agent in run.proven:

@@ -144,11 +144,11 @@ class BaseRun:
             staging_folder=str(self.staging_folder or "") if self.is_local(name) else "",
         )
 
-    def expel(self, name: str, reason: str) -> None:
-        """Stop and evict an agent that has sent invalid messages."""
+    def expel(self, name: str, reason: str, is_mismatch: bool = False) -> None:
+        """Stop and evict an agent that has sent invalid messages, or whose machine differs."""
         reason = reason.removeprefix(f"{name}: ")  # The event has its own field for the name.
         self.outbox.log(events.Offence(member=name, reason=reason))
-        self.outbox.send(name, Stop(reason=reason, at_once=True))
+        self.outbox.send(name, Stop(reason=reason, at_once=True, is_mismatch=is_mismatch))
         self.outbox.evicted.append(name)
 
     def announce_back_off(self, name: str) -> None:

@@ -91,7 +91,7 @@ from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer
-from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk
+from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk, Stop
 from coterie.transport.control.rank_messages import Relaunch
 from coterie.transport.control.sample_key import SampleKey
 from coterie.transport.fetch.broker import FetchBroker
@@ -217,6 +217,8 @@ class CoordinatorProcess:
                     self.coordinator.tick(self._now_s())
                     self._inject_drill_fault()
                     self._send_heartbeats()
+                    if self._hub.stale_read:
+                        self.coordinator.run.fail(self._hub.stale_read)
                     self._flush()
                     self._update_backup()
                     self._hub.tick()
@@ -504,6 +506,8 @@ class CoordinatorProcess:
             )
         for name, message in run.outbox.messages:
             self._connections.send(name, message)
+            if isinstance(message, Stop) and message.is_mismatch:
+                self._hub.expel(name)
         for name in run.outbox.evicted:
             self._connections.forget(name)
             if name == SERVER:
@@ -544,7 +548,8 @@ class CoordinatorProcess:
             notes = () if results.notes is events.OPTIONAL else results.notes
             results.notes = [*notes, *self._hub.notes[-MAX_FILE_NOTES:]]
         if self._hub.failure and (run.failure or run.stop_reason == INTERRUPTED):
-            recorder.warn(self._hub.failure)
+            if self._hub.failure != run.failure:
+                recorder.warn(self._hub.failure)
         elif self._hub.failure:
             recorder.log(events.Error(text=self._hub.failure))
             run.failure = self._hub.failure

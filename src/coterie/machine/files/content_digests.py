@@ -26,7 +26,6 @@ DIGEST_CHARS = 32
 BLOCK_BYTES = 1 << 20
 FILES_PER_CALL = 256
 NUM_THREADS = 4
-THREAD_NAME = "coterie-digests"
 SETTLED_S = 2.0  # A newer file could change again within one tick of the file system's clock.
 MAX_AGE_S = 90 * 24 * 3600
 LOCK_TIMEOUT_S = 5.0
@@ -87,7 +86,7 @@ def _read_entries(paths: list[str]) -> list[str]:
     if len(paths) <= FILES_PER_CALL:
         return [*map(_read_entry, paths)]
     calls = [paths[at : at + FILES_PER_CALL] for at in range(0, len(paths), FILES_PER_CALL)]
-    with ThreadPoolExecutor(NUM_THREADS, THREAD_NAME) as threads:
+    with ThreadPoolExecutor(NUM_THREADS, "digests") as threads:
         return [*chain.from_iterable(threads.map(lambda part: [*map(_read_entry, part)], calls))]
 
 

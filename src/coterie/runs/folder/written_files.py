@@ -40,6 +40,8 @@ CHANGES_FILE = "changes"  # beside the records; it grows by a byte with each cha
 SAVING_FILE = "saving"  # beside the records; see `scripts/saving.py`
 SET_ASIDE = "set-aside"
 FILE_TIME_ERROR_NS = 20 * 10**6  # File times lag behind the clock.
+PLACEHOLDER_NS = 400_000_002 * 10**9  # a time in 1982, which every file system can store
+PLACEHOLDER_STAMP = f"0 {PLACEHOLDER_NS}"
 WORKSPACE_VARIABLE = "COTERIE_VISIT"  # names the folder with the state of a queued job's workspace
 NODE_COPY_VARIABLE = (
     "COTERIE_NODE_COPY"  # names the folder around a direct run's copy of the project
@@ -87,6 +89,7 @@ class Record:
     may_be_foreign: bool = False  # It is withheld, because someone else may have written it.
     is_native: bool = False  # Only a scan has found it, so its readers may be invisible too.
     is_state: bool = False  # It holds weights or the state of training, and no data.
+    data_entry: str = ""  # of a saved dictionary or list, for which it may hold data
     # Only ranks that exchange files at barriers set the remaining fields.
     interval: str = ""  # names the time between two barriers, and is the same on all machines
     step: int = 0  # the number of optimizer steps in that interval
@@ -96,7 +99,17 @@ class Record:
 
 
 def stamp_of(path: str | Path) -> str:
-    """Return a file's size and modification time, or "" if it does not exist."""
+    """Return a file's size and modification time, or "" if this machine lacks it."""
+    stamp = _stamp_on_disk(path)
+    return "" if stamp == PLACEHOLDER_STAMP else stamp
+
+
+def is_placeholder(path: str | Path) -> bool:
+    """Return whether a file only stands for one that another machine withholds."""
+    return _stamp_on_disk(path) == PLACEHOLDER_STAMP
+
+
+def _stamp_on_disk(path: str | Path) -> str:
     try:
         status = own_lstat(path)
     except OSError:
@@ -124,6 +137,7 @@ def next_version(record: Record, state: State, stamp: str) -> Record:
         is_appended=record.is_appended,
         is_continued=record.is_continued,
         is_state=record.is_state,
+        data_entry=record.data_entry,
     )
 
 

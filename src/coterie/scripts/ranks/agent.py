@@ -124,6 +124,7 @@ class RankHosting:
             until={key: job.until[key] for key in ("steps", "epochs") if key in job.until},
             may_skip=order.may_skip,
             is_restoring=bool(order.restore_files),
+            num_steps=order.restore_step,
             restore_folder=folder / "restore" if order.restore_files and not slot.rank else None,
             earlier_files=self.files.paths() if self.files else (),
             restore_from=order.restore_from,
@@ -131,6 +132,8 @@ class RankHosting:
             earlier_since_s=order.earlier_since_s,
             outdated_files=order.outdated_files,
             is_queued=job.is_queued_script,
+            joined_machine=f"{self.hello.name} {self.hello.machine_id}" if self.access else "",
+            shares_data=job.share_data is not False,
             strategy=job.strategy,
             seed=job.seed,
         )

@@ -50,6 +50,7 @@ class SnapshotSettings:
     until: Mapping[str, float] = field(default_factory=dict)  # `steps` and `epochs`
     may_skip: bool = True  # False repeats the finished steps, after `SkippingFailed`
     is_restoring: bool = False
+    num_steps: int = 0  # of the snapshot that is restored
     restore_folder: Path | None = None  # set on rank 0 only
     restore_from: RestoreFrom = "auto"
     kept_folder: Path | None = None  # see KeptFiles; the run's first attempt has none
@@ -57,6 +58,8 @@ class SnapshotSettings:
     earlier_files: tuple[str, ...] = ()  # that earlier attempts wrote below the project folder
     outdated_files: tuple[str, ...] = ()  # relative to it; a lost machine has a newer version
     is_queued: bool = False  # whether a pool runs the script
+    joined_machine: str = ""  # identifies this machine, unless it is the run's own
+    shares_data: bool = True  # whether a rank may take samples to another machine
     strategy: str = "auto"
     seed: int = 0  # for a strategy that draws random numbers
 

@@ -1,32 +1,36 @@
-"""Keeps a rank on a joined machine from reading a file whose content differs from the owner's.
+"""Keeps a rank on a joined machine from training on a file whose content differs from the owner's.
 
-Ranks may hold different samples on purpose, so their datasets are not compared. A file that has
-the same path on both machines is.
+Ranks may hold different samples on purpose, so their datasets are not compared. All files that have
+the same path on both machines are. One that differs does no harm until something reads it.
 """
 
 from __future__ import annotations
 
 import os
-import threading
-from collections import Counter
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any, NoReturn
-from weakref import WeakSet
 
-from torch.utils.data import DataLoader
+import torch
+from filelock import FileLock
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from coterie.config.project_files import ENVIRONMENT_MARKS, PACKAGE_FOLDERS
+from coterie.machine.dependencies.native_packages import has_unseen_readers, may_read_unseen
 from coterie.machine.dependencies.patching import patched
 from coterie.machine.dependencies.torch_internals import never_compiled
-from coterie.machine.files.content_digests import THREAD_NAME, content_digests, was_changed_since
-from coterie.runs.folder.written_files import timestamp_ns
+from coterie.machine.files.content_digests import content_digests, was_changed_since
+from coterie.machine.files.read_watch import ReadWatch
+from coterie.machine.files.records import records_folder
+from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
+from coterie.runs.folder.written_files import WrittenFiles, is_within, timestamp_ns
 from coterie.runs.log.event_text import join_some
-from coterie.scripts.file_layer import Calls, Policy, intercept
+from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
 from coterie.scripts.write_watcher import is_unwatched, unwatched
-from coterie.tasks.datasets.contents.files import named_files, opened_path
+from coterie.tasks.datasets.contents.files import CODE_SUFFIXES
+from coterie.tasks.sharing.loading import TRIAL_EVENT
 from coterie.transport.fetch.own_copies import ComparedPaths, DifferingCopies, OwnCopies
 
-MAX_SINGLE_FILES = 16  # of one kind in a folder, after which all of them are compared at once
 MAX_REQUEST_FILES = 20_000
 DIFFERS = (
     "Its copy of {names} differs from the first machine's. Copy that version there, or send it "
@@ -35,13 +39,16 @@ DIFFERS = (
 
 
 class OwnCopyGuard:
-    """Compares each file before Python opens it, and the files that a loader's dataset names.
+    """Compares the files before the script starts, and refuses the machine if it reads one.
+
+    Python announces its reads. Linux shows those of native code and other programs, which are
+    checked before each backward pass. Elsewhere, such a reader counts as reading every file.
 
     Args:
         paths: The files that the run compares.
         send: Sends a request to the run, and returns its response.
         refuse: Ends the rank with a reason. A script could catch an exception and train on.
-        outputs: The files that the script has written in earlier attempts.
+        files: The records of what the script has written on this machine.
     """
 
     def __init__(
@@ -49,80 +56,163 @@ class OwnCopyGuard:
         paths: ComparedPaths,
         send: Callable[[bytes], bytes],
         refuse: Callable[[str], NoReturn],
-        outputs: Collection[str] = (),
+        files: WrittenFiles,
     ) -> None:
+        self._paths = paths
         self._send = send
         self._refuse = refuse
-        self._name = paths.name_of
+        self._files = files
+        self._pid = os.getpid()
         self._start_s = timestamp_ns() / 1e9
-        self._compared = {os.path.abspath(path) for path in outputs}
-        self._differing: set[str] = set()
-        self._num_opened = Counter[tuple[str, str]]()  # by folder and suffix
-        self._loaders = WeakSet[DataLoader[Any]]()
+        self._differing: dict[str, str] = {}  # the digests by path
+        self._watch = ReadWatch()
+        self._copied: set[str] = set()  # by Coterie, before a restarted script changes them
+        self._unwatchable: list[str] = []
+        self._has_unseen_reader = has_unseen_readers()
+        self._is_trial = False
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Guard the script that runs within the block, and the workers that it forks."""
-        handlers: dict[Calls | str, Callable[..., Any]] = {
+        """Guard the script that runs within the block, and all processes that it starts."""
+        with unwatched(), _turn():
+            self._find_differing()
+        with ExitStack() as stack:
+            if self._differing:
+                self._install(stack)
+            yield
+
+    # -- comparing --------------------------------------------------------------------------------
+
+    def _find_differing(self) -> None:
+        outputs = {*self._files.paths()}
+        digests = content_digests(path for path in self._common_files() if path not in outputs)
+        self._differing = {path: digests[path] for path in self._compare(digests)}
+
+    def _common_files(self) -> Iterator[str]:
+        """Yield the files that both machines have. The other folders are not entered."""
+        folders = [each for each in self._paths.tops if os.path.isdir(each)]
+        yield from filter(os.path.isfile, self._paths.tops)
+        entered = {os.path.realpath(each) for each in folders}
+        while folders:
+            entries = {entry.path: entry for folder in folders for entry in _entries(folder)}
+            folders = []
+            for path in self._compare(dict.fromkeys(entries, "")):
+                if not entries[path].is_dir():
+                    yield path
+                elif not (entries[path].is_symlink() and os.path.realpath(path) in entered):
+                    entered.add(os.path.realpath(path))  # Links may form a cycle.
+                    folders.append(path)
+
+    def _compare(self, digests: dict[str, str]) -> Iterator[str]:
+        paths = {name: path for path in digests if (name := self._paths.name_of(path))}
+        names = [*paths]
+        for start in range(0, len(names), MAX_REQUEST_FILES):
+            own = {name: digests[paths[name]] for name in names[start : start + MAX_REQUEST_FILES]}
+            response = self._send(OwnCopies(digests=own).model_dump_json().encode())
+            yield from (paths[n] for n in DifferingCopies.model_validate_json(response).paths)
+
+    # -- reading ----------------------------------------------------------------------------------
+
+    def _install(self, stack: ExitStack) -> None:
+        stack.enter_context(closing(self._watch))
+        unwatchable = [path for path in self._differing if not self._watch.add(path)]
+        self._unwatchable = [path for path in unwatchable if not self._is_of_run(path)]
+        handlers: dict[Calls | str, Handler] = {
             "open": self._on_open,
             "sqlite3.connect": self._on_open,
             Calls.NATIVE_READ: self._read_natively,
+            TRIAL_EVENT: self._on_trial,
         }
-        iterate = never_compiled(self._iterate)
-        with intercept(Policy.RECORD, handlers), patched(DataLoader, "__iter__", iterate):
-            yield
+        if self._unwatchable:
+            handlers["import"] = self._on_import
+            handlers[Calls.START_PROCESS] = self._start_process
+            handlers |= dict.fromkeys(("subprocess.Popen", "os.system"), self._on_program)
+        stack.enter_context(intercept(Policy.RECORD, handlers))
+        check = never_compiled(lambda *_: self._check_unseen())
+
+        def backward(original: Callable[..., None], /, *args: Any, **options: Any) -> None:
+            check()
+            original(*args, **options)
+
+        # DDP passes a gradient on during the backward pass.
+        stack.enter_context(patched(torch.autograd, "backward", backward))
+        stack.enter_context(register_optimizer_step_pre_hook(check))
+        stack.callback(self._check_unseen)
+
+    def _is_of_run(self, path: str) -> bool:
+        name = self._paths.name_of(path)
+        return is_within(name, str(DEFAULT_RUNS_FOLDER)) or self._files.is_from_earlier_run(name)
+
+    def _on_import(self, module: str, file: str | None, *_: object) -> None:
+        self._has_unseen_reader |= bool(file) and may_read_unseen(module)
+
+    def _on_program(self, *_: object) -> None:
+        self._has_unseen_reader |= not is_unwatched()
+
+    def _start_process(self, start: Callable[[object], None], process: object) -> None:
+        self._on_program()
+        start(process)
 
     def _read_natively(self, read: Callable[[object], Any], file: object) -> Any:
         self._on_open(file)
         return read(file)
 
-    def _iterate(self, iterate: Callable[[DataLoader[Any]], Any], loader: DataLoader[Any]) -> Any:
-        if loader not in self._loaders:  # Native readers and spawned workers are not observed.
-            self._loaders.add(loader)
-            paths = [*filter(self._name, map(os.path.abspath, named_files(loader.dataset)))]
-            self._check(paths, paths)
-        return iterate(loader)
+    def _on_trial(self, is_trial: bool) -> None:
+        """Let `shared_dataset` read any copy, because it receives the samples if that differs."""
+        if is_trial:
+            self._check_unseen()
+        else:
+            self._watch.take_reads()
+        self._is_trial = is_trial
 
-    def _on_open(self, *args: Any) -> None:
-        is_digesting = threading.current_thread().name.startswith(THREAD_NAME)
-        if is_digesting or is_unwatched():
+    def _on_open(self, file: object, mode: object = None, flags: int = 0) -> None:
+        if self._is_trial or (path := absolute_path(file)) not in self._differing:
             return
-        if not ((path := opened_path(*args)) and self._name(path)):
+        if is_unwatched():
+            self._check_unseen()
+            self._copied.add(path)
+        elif flags & os.O_TRUNC:
+            self._check_unseen()
+            self._differing.pop(path, None)
+        elif not (flags & os.O_WRONLY or was_changed_since(path, self._start_s)):
+            self._check([path])
+
+    def _check_unseen(self) -> None:
+        if os.getpid() != self._pid or self._is_trial:  # A fork would take the rank's events.
             return
-        if path in self._compared:
-            self._check([path], [])
-        elif os.path.isfile(path) and not was_changed_since(path, self._start_s):
-            self._check([path], self._with_neighbours(path))
+        read = self._watch.take_reads()
+        opened = self._watch.open_paths()
+        # Another rank of this machine may have opened a log.
+        read.update(p for p in opened if not self._files.records.get(self._paths.name_of(p)))
+        if self._has_unseen_reader:
+            read.update(self._unwatchable)
+        self._check(read - self._copied)
 
-    def _with_neighbours(self, path: str) -> list[str]:
-        folder, suffix = kind = os.path.dirname(path), os.path.splitext(path)[1]
-        self._num_opened[kind] += 1
-        if self._num_opened[kind] != MAX_SINGLE_FILES:
-            return [path]
-        names = next(os.walk(folder), ("", [], []))[2]
-        return [path, *(os.path.join(folder, name) for name in names if name.endswith(suffix))]
-
-    def _check(self, needed: Collection[str], candidates: list[str]) -> None:
-        self._compare_all([path for path in candidates if path not in self._compared])
-        # Looking at a file fetches the version that another machine's rank has written since.
-        suspects = sorted(self._differing.intersection(needed))
-        suspects = [path for path in suspects if not was_changed_since(path, self._start_s)]
-        self._differing.difference_update(suspects)
-        self._compare_all(suspects)
-        if outdated := [self._name(path) for path in suspects if path in self._differing]:
+    def _check(self, paths: Iterable[str]) -> None:
+        """Refuse the machine, unless a rank has replaced the first machine's version since."""
+        suspects = {path: digest for path in paths if (digest := self._differing.get(path))}
+        with unwatched():
+            outdated = sorted(map(self._paths.name_of, self._compare(suspects)))
+        if outdated:
             self._refuse(DIFFERS.format(names=join_some(outdated, ", ")))
+        for path in suspects:
+            self._differing.pop(path, None)
 
-    def _compare_all(self, paths: list[str]) -> None:
-        for start in range(0, len(paths), MAX_REQUEST_FILES):
-            with unwatched():
-                self._compare(paths[start : start + MAX_REQUEST_FILES])
 
-    def _compare(self, paths: list[str]) -> None:
-        by_name = {self._name(path): path for path in paths}
-        digests = content_digests(paths)
-        own = {name: digests[path] for name, path in by_name.items() if name and path in digests}
-        response = self._send(OwnCopies(digests=own).model_dump_json().encode())
-        self._differing.update(
-            by_name[n] for n in DifferingCopies.model_validate_json(response).paths
-        )
-        self._compared.update(paths)
+@contextmanager
+def _turn() -> Iterator[None]:
+    """Let one rank of a machine fill the cache, so that no other reads a file that it watches."""
+    with ExitStack() as stack:
+        if folder := records_folder():
+            with suppress(OSError):
+                stack.enter_context(FileLock(folder / "own-copies.lock"))
+        yield
+
+
+def _entries(folder: str) -> list[os.DirEntry[str]]:
+    """List a folder without its code, and an environment not at all."""
+    with suppress(OSError), os.scandir(folder) as listing:
+        entries = {each.name: each for each in listing if not each.name.endswith(CODE_SUFFIXES)}
+        if entries.keys().isdisjoint(ENVIRONMENT_MARKS):
+            return [each for name, each in entries.items() if name not in PACKAGE_FOLDERS]
+    return []

@@ -181,7 +181,7 @@ def _watch_writes(files: WrittenFiles, setup: RankSetup) -> None:
     if not (setup.exchanges_files or files.is_joined):
         (watcher := WriteWatcher(files)).install()
         if setup.job.get("share_data") is False:  # The ranks may move to other machines later.
-            _lasting.enter_context(mark_saved_state(watcher))
+            _lasting.enter_context(mark_saved_state(watcher, setup.snapshots.num_steps))
         return
     uses = FolderUses(files, key_of(f"{setup.network.store_endpoint} {setup.network.attempt}"))
     with unwatched():
@@ -190,9 +190,11 @@ def _watch_writes(files: WrittenFiles, setup: RankSetup) -> None:
     watcher.install()
     watcher.start_scanning()
     if setup.job.get("share_data") is False:
-        _lasting.enter_context(mark_saved_state(watcher))
+        _lasting.enter_context(mark_saved_state(watcher, setup.snapshots.num_steps))
     if files.is_joined:
-        ReadOnDemand(files, partial(fetch_files, setup.file_requests)).install()
+        demand = ReadOnDemand(files, partial(fetch_files, setup.file_requests))
+        demand.install()
+        demand.provide_for_imported()
     if setup.exchanges_files:
         request = partial(FileRequest, setup.file_requests) if files.is_joined else None
         _lasting.enter_context(wait_for_files(FileBarrier(watcher, request)))
@@ -239,7 +241,8 @@ def _guard_copies(
         return connection_of(os.getpid()).request(OWN_COPIES, body).result()
 
     paths = ComparedPaths(os.getcwd(), job.script.args)
-    return OwnCopyGuard(paths, send, refuse, setup.snapshots.earlier_files).installed()
+    files = WrittenFiles(Path.cwd(), setup.records_folder or setup.snapshots.folder)
+    return OwnCopyGuard(paths, send, refuse, files).installed()
 
 
 def _refuse_machine(link: AgentLink, rank_pid: int, reason: str) -> NoReturn:

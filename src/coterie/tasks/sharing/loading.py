@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -12,6 +13,7 @@ from typing import Any, cast
 from coterie.runs.contents import MAX_NAME_CHARS, Contents
 
 SCRIPT_KEY = "shared_dataset"
+TRIAL_EVENT = "coterie.trial"  # says whether the next reads only try this machine's copy
 
 
 @dataclass(frozen=True)
@@ -50,6 +52,16 @@ def loading_with(loader: Loader | None) -> Iterator[None]:
         yield
     finally:
         _loader.reset(token)
+
+
+@contextmanager
+def trying_own_copy() -> Iterator[None]:
+    """Tell the guards of files that the samples can be received if this block misses any."""
+    sys.audit(TRIAL_EVENT, True)
+    try:
+        yield
+    finally:
+        sys.audit(TRIAL_EVENT, False)
 
 
 @contextmanager

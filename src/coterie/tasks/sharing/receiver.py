@@ -20,7 +20,7 @@ from coterie.tasks.multi_task.tables import TableColumn
 from coterie.tasks.multi_task.task import MultiTask
 from coterie.tasks.sharing.cache import SampleCache
 from coterie.tasks.sharing.datasets import RemoteSamples, remote_dataset
-from coterie.tasks.sharing.loading import SCRIPT_KEY, LoadedData, Read
+from coterie.tasks.sharing.loading import SCRIPT_KEY, LoadedData, Read, trying_own_copy
 from coterie.tasks.sharing.source import SampleSource
 
 TEMPORARY = (
@@ -47,6 +47,7 @@ class Receiver:
     _script_keys: set[str] = field(default_factory=set)
     _has_explained: bool = False
 
+    @trying_own_copy()
     def load(self, key: str, read: Read) -> LoadedData:
         """Return the local data if it equals the source's, and otherwise remote datasets."""
         self._check_unique(key)

@@ -117,6 +117,7 @@ class RankOrder(WireMessage):
     device_types: tuple[str, ...] = ("cpu",)
     shares_gpus: bool = False
     restore_files: tuple[FilePath, ...] = ()  # which the agent of rank 0 has been sent
+    restore_step: Count = 0  # of that checkpoint
     may_skip: bool = True  # the finished steps of the checkpoint, instead of repeating them
     restore_from: RestoreFrom = "auto"
     restart_name: str = Field(default="", pattern=r"^[\w-]*$")  # "" in the run's first attempt

@@ -11,7 +11,10 @@ OWN_COPIES = "own-copies"
 
 
 class OwnCopies(WireMessage):
-    """The digests of files, by their names in `ComparedPaths`."""
+    """The digests of files, by their names in `ComparedPaths`.
+
+    An empty digest asks whether the first machine has a file or a folder of that name.
+    """
 
     digests: dict[str, str]
 
@@ -38,6 +41,16 @@ class ComparedPaths:
             path = os.path.abspath(os.path.join(root, value))
             if path != os.path.dirname(path):
                 self._prefixes.setdefault(path + os.sep, value.rstrip("/\\") + "/")
+
+    @property
+    def tops(self) -> list[str]:
+        """The project folder, and the paths outside it that the arguments may name."""
+        project, *others = self._prefixes
+        return [
+            os.path.dirname(each)
+            for each in (project, *others)
+            if each == project or not each.startswith(project)
+        ]
 
     def name_of(self, path: str) -> str:
         """Return the name that an absolute path has on every machine, or "" if it is left out."""

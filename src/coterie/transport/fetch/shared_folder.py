@@ -79,6 +79,7 @@ class Entry(Message, frozen=True):
     is_continued: bool = False
     is_native: bool = False
     is_state: bool = False
+    data_entry: str = ""
 
 
 class Entries(Message, frozen=True):
@@ -163,6 +164,8 @@ class FolderStatus(Message, frozen=True):
     unsent: dict[str, str] = Field(default_factory=dict)  # versions by name; "" for an open file
     notes: list[str] = Field(default_factory=list)
     stranded: list[str] = Field(default_factory=list)  # results that cannot be sent
+    # The files that native code may have read, each with the reason why it is outdated there.
+    stale_reads: dict[str, str] = Field(default_factory=dict)
     uses: list[FolderUse] = Field(default_factory=list)  # that are new since the last status
     done_order: str = ""
     may_write: bool = False
@@ -268,6 +271,7 @@ class SharedFolder:
             is_result=self.files.is_result(name),
             is_native=record.is_native,
             is_state=record.is_state,
+            data_entry=record.data_entry,
             has_content=has_content,
         )
         written_ns = max(1, record.written_ns + clock_offset_ns)
@@ -554,6 +558,7 @@ def _record_of(entry: Entry, stamp: str) -> Record:
         is_appended=entry.is_appended,
         is_native=entry.is_native,
         is_state=entry.is_state,
+        data_entry=entry.data_entry,
     )
 
 

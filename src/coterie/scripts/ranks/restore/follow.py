@@ -47,6 +47,7 @@ from coterie.scripts.ranks.restore.origin import (
     passes_to_leave_out,
 )
 from coterie.scripts.ranks.restore.outward_calls import guard_outward_calls
+from coterie.scripts.ranks.restore.own_samples import without_samples
 from coterie.scripts.ranks.restore.peers import Peers
 from coterie.scripts.ranks.restore.position import LoaderPass, batch_digest, order_sources
 from coterie.scripts.ranks.restore.quiet import QuietScript
@@ -301,6 +302,7 @@ class _Follower:
         schedule = Schedule(self._settings.every_s, now_s, num_steps)
         parts = self.training, self._peers, self._link, self.writer
         self._saver = Saver(*parts, state, beginning, schedule, now_s - training_s, num_steps)
+        self._saver.machine = self._settings.joined_machine
 
     def _give_up(self, cause: str) -> None:
         self._cause = self._cause or cause
@@ -440,7 +442,9 @@ class _Follower:
         return EpochCatchUp(EpochStart(**part["start"]), began_s, self.training, self._link, quiet)
 
     def _receive_snapshot(self, peers: Peers) -> Any:
-        if (folder := self._settings.restore_folder) is None:
+        settings = self._settings
+        machines = [] if settings.shares_data else peers.gather(settings.joined_machine)
+        if (folder := settings.restore_folder) is None:
             return peers.scatter(lambda _: None)
         if (start := read_epoch_start(folder)) is not None:
             self._stored_weights = start["weights"]
@@ -453,7 +457,11 @@ class _Follower:
             )
         self.writer.keep(folder)
         self._stored_weights = snapshot.weights
-        return peers.scatter(lambda rank: part_for(rank, snapshot, self._settings.may_skip))
+        for rank, record in enumerate(saved := [*snapshot.records]):
+            if machines and machines[rank] not in ("", record.get("machine")):
+                known = [each for each in saved if each.get("machine") == machines[rank]]
+                snapshot.records[rank] = without_samples(record, known, snapshot.tensors)
+        return peers.scatter(lambda rank: part_for(rank, snapshot, settings.may_skip))
 
     def _begin_catching_up(self, catch_up: CatchUp, peers: Peers, batches: Batches) -> None:
         if self._is_first:

@@ -88,6 +88,7 @@ class Saver:
     schedule: Schedule
     began_s: float  # as if all steps had been taken in this process
     saved_step: int = 0
+    machine: str = ""
 
     def __post_init__(self) -> None:
         self._drift = DriftChecks(self.training, self.peers, self.link)
@@ -178,5 +179,6 @@ class Saver:
             outermost_index=outermost_index(),
             unix_time_s=timestamp_ns() / 1e9,
             log_ends=log_ends(),
+            machine=self.machine,
         )
         return vars(record)

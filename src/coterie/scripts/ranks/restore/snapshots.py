@@ -59,6 +59,7 @@ class RankRecord:
     outermost_index: int | None = None
     unix_time_s: float = 0.0
     log_ends: dict[str, list[Any]] = field(default_factory=dict)
+    machine: str = ""  # see `SnapshotSettings.joined_machine`
 
 
 @dataclass

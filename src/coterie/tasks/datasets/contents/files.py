@@ -19,8 +19,8 @@ from typing import Any
 import numpy as np
 
 from coterie.machine.dependencies.user_modules import is_library_path
-from coterie.tasks.datasets.contents.columns import Column, columns_of
-from coterie.tasks.datasets.contents.holdings import Holdings, own_lookups
+from coterie.tasks.datasets.contents.columns import Column
+from coterie.tasks.datasets.contents.holdings import own_lookups
 
 NUM_TRIED = 8  # values of a column that are looked up as files
 MAX_PATH_CHARS = 1024
@@ -61,18 +61,6 @@ class FileNames:
             names = next(os.walk(folder), ("", [], []))[2]
             self._suffixes[folder] = dict(map(os.path.splitext, sorted(names)))
         return self._suffixes[folder]
-
-
-def named_files(dataset: object) -> list[str]:
-    """Return the paths that a dataset's collections name, without reading a sample."""
-    holdings = Holdings()
-    holdings.add("dataset", dataset)
-    names = FileNames(holdings.folders)
-    seen = set(holdings.seen)
-    columns = (
-        column for each in holdings.collections.values() for column in columns_of(each, seen)
-    )
-    return [path for column in columns for path in names.paths_in(column)]
 
 
 def opened_path(file: object, mode: object = None, flags: int = 0) -> str:
