@@ -91,7 +91,8 @@ RESUMED = (
             errors.write(open("patients.csv").read())
 """
 ).replace("\ndata =", '\nos.path.exists("last.pt") and print("finds a checkpoint")\ndata =')
-DECLARED = "--secret", "TOKEN", "--input", "samples.bin"
+SECRET_ONLY = "--secret", "TOKEN"
+DECLARED = *SECRET_ONLY, "--input", "samples.bin"
 USE_ALL = "--set", "agents.use_all=true"
 BOTH = "--invite", "--agents", 1, "--wait", 1, *USE_ALL
 
@@ -157,7 +158,9 @@ def test_real_ranks(tmp_path, encrypts):
         assert (owner.folder / "errors.csv").read_bytes() == UNSHARED
 
 
-@pytest.mark.parametrize("words", [["train.py"], [*DECLARED, "train.py", "1"]])
+@pytest.mark.parametrize(
+    "words", [["train.py"], [*DECLARED, "train.py", "1"], [*SECRET_ONLY, "train.py", "1"]]
+)
 def test_shared_batches(tmp_path, words):
     with watched_hosts(tmp_path) as (owner, laptop):
         (owner.folder / "train.py").write_text(SHARED_BATCHES)

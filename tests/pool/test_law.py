@@ -195,6 +195,45 @@ def test_cancel_ends_a_job_that_ignores_sigterm(site, program):
     assert not Path("/proc", pid.read_text(), "exe").exists()
 
 
+HALF_WRITTEN = """
+import os, pickle, subprocess, sys, tempfile, torch
+class Files:
+    opens, save = pickle.loads(pickle.dumps([open, torch.save]))
+Files.save(torch.ones(3), "whole.pt")
+with tempfile.NamedTemporaryFile("w", dir=".", delete=False) as file:
+    file.write(Files().opens("job.py").read())
+os.rename(file.name, "whole.txt")
+with open("log.txt", "a") as log, open("half.txt", "w") as half:
+    for file in (log, half):
+        print("begun", file=file, flush=True)
+    if sys.argv[1] == "cancelled":
+        subprocess.run("(echo begun; sleep 2; : > ready; sleep 900) > piped.txt", shell=True)
+    raise ValueError
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("program", "state"), [("python", "failed"), ("run", "failed"), ("python", "cancelled")]
+)
+def test_an_unfinished_job_leaves_only_its_whole_files_in_the_project(site, program, state):
+    site.write({"job.py": HALF_WRITTEN})
+    site.desk.run("submit", "--input", ".", program, "job.py", state)
+    if program == "run":
+        site.desk.run("pause", "--end")
+    else:
+        site.join()
+    if state == "cancelled":
+        until((site.desk.folder / "ready").exists)
+        site.desk.run("cancel", "job")
+    until(lambda: not site.queue.active())
+    entry = site.queue.get(1)
+    assert (entry.state, "half.txt" in entry.reason) == (state, True), entry.reason
+    whole = {"job.py", "log.txt", "whole.pt", "whole.txt"}
+    assert files_in(site.desk.folder).keys() - {"ready"} == whole
+    assert (site.desk.folder / "runs/job.files/half.txt").read_text() == "begun\n"
+
+
 @pytest.mark.slow
 def test_a_command_fails_with_its_exit_code(site):
     site.desk.run("submit", "sh", "-c", "echo once >> log.txt; echo broken; exit 3")

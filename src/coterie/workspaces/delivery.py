@@ -149,8 +149,10 @@ def _find_differences(
 def set_aside(home: HomeWorkspace) -> str:
     """Keep the files of a job that has not finished, and say which the project did not get.
 
-    Any of them may be half-written, so the project gets only those that replace nothing.
+    The project gets only those that are whole and replace nothing.
     """
+    stamps = home.state.unfinished.items()
+    unfinished = {name for name, stamp in stamps if stamp == stamp_at(home.path / name)}
     home.state.differences.pop("taken", None)
     with home.ledger() as ledger:
         changes = home.changes()
@@ -162,7 +164,8 @@ def set_aside(home: HomeWorkspace) -> str:
         if home.state.is_void:
             home.withdraw(ledger)
         else:
-            _show(home, changes, taken, ledger)
+            whole = {name: item for name, item in changes.items() if name not in unfinished}
+            _show(home, whole, [*taken, *folders.replaced_folders(home, changes)], ledger)
         files = (name for name, item in changes.items() if item and item.kind != "folder")
         held = [home.plan.relative(name) for name in files if not home.has_delivered(name, ledger)]
     return f"Its version of {list_paths(held)} is only in {home.shown_kept}." if held else ""

@@ -5,17 +5,19 @@ from __future__ import annotations
 import functools
 import os
 import sys
+import threading
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
 from coterie.runs.folder.written_files import key_of, stamp_of
-from coterie.tasks.sharing.loading import is_remote_agent
+from coterie.tasks.sharing.loading import TRIAL_EVENT, is_remote_agent
 from coterie.workspaces.inside import EXIT_CANNOT_RUN, Location
 from coterie.workspaces.startup.sitecustomize import UNWATCHED_EVENT
 from coterie.workspaces.tree import parents_of
 
 _is_own_call = ContextVar("is_own_call", default=False)
+_trial = threading.Event()  # is set while the run would send the samples of a missing file
 
 
 def guard_missing_files(location: Location) -> None:
@@ -37,6 +39,8 @@ def guard_missing_files(location: Location) -> None:
     def audit(event: str, args: tuple[Any, ...]) -> None:
         if event == UNWATCHED_EVENT:
             _is_own_call.set(args[0])
+        elif event == TRIAL_EVENT:
+            (_trial.set if args[0] else _trial.clear)()
         elif event == "os.scandir":
             _check(location, args[0] or ".", event)
         elif event == "_winapi.CopyFile2" or (event == "open" and not args[2] & os.O_TRUNC):
@@ -50,7 +54,7 @@ def guard_missing_files(location: Location) -> None:
 
 
 def _check(location: Location, file: object, action: str) -> None:
-    if _is_own_call.get():
+    if _is_own_call.get() or _trial.is_set():
         return
     # While a dataset is being read, the agent has no loader. The run then sends the samples.
     if not ((location.is_script or is_remote_agent()) and isinstance(file, str | os.PathLike)):

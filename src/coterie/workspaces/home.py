@@ -62,7 +62,7 @@ class State(BaseModel):
     updated: list[str] = []  # the files that it was seen to change without replacing them
     outside: dict[str, Outside] = {}  # by their names among its kept files
     at_home_since_ns: int = 0  # when it began on the pool's machine, if it has ended there
-    needs_links: bool = False  # because text files still have the paths of the workspace
+    needs_links: bool = False  # because files still have the paths of the workspace
     merged: list[str] = []  # the project's files in which its lines follow those of others
     shown_bytes: dict[str, int] = {}  # of the files that it has put into the project
     foreign_folders: list[str] = []  # of others in `initial`, which count as new if it writes there
@@ -73,6 +73,7 @@ class State(BaseModel):
     hard_links: list[list[str]] = []  # the groups of names that share a file on another machine
     obstacle: str = ""  # why other machines no longer get the job
     unsent: dict[str, str] = {}  # the stamps of files of which another machine has a newer version
+    unfinished: dict[str, str] = {}  # the stamps of the files that may be half-written
     unseen: list[str] = []  # the files that a machine wrote without having their earlier content
     result: tuple[int, str] | None = None  # the exit code and reason, once only delivery is left
     writer: str = ""  # the other machine, if any, whose last files have yet to arrive
@@ -333,7 +334,7 @@ class HomeWorkspace:
         self._relocate(Relocation(paths), list(self.changes()))
 
     def settle_paths(self, names: Iterable[str]) -> None:
-        """Make the paths in the job's text files lead into the project."""
+        """Make the paths in the job's text files and checkpoints lead into the project."""
         state = self.state
         targets = {root: root for root in self.plan.roots} | state.moved
         places = [str(self.path), *state.places]

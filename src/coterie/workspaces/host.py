@@ -120,6 +120,8 @@ class WorkspaceHost:
         with self.lock:
             for each in self.visitors.values():
                 state.unsent |= each.unsent
+                names = each.status.unfinished
+                state.unfinished |= {name: stamp_at(self.home.path / name) for name in names}
                 if each.writes_since_s and each.missing and plan.is_script:
                     self._record_unseen(each)
             if writers and not max(writers, key=lambda each: each.writes_since_s).is_own:

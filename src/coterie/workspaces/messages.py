@@ -177,6 +177,7 @@ class Status(Message, frozen=True):
     phase: Literal["working", "leaving", "left"] = "working"
     is_writer: bool = False  # whether the files that are written there are the job's
     unsent: list[Name] = []
+    unfinished: list[Name] = []  # the files that would be half-written if the job ended now
     output: str = ""
     exit_code: int | None = None  # of a command that has ended by itself
     was_guarded: bool = False  # whether its agent has ended instead of missing something

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from coterie.machine.dependencies.native_packages import OBSERVED_PACKAGES
 from coterie.machine.files.shared_reads import open_shared
 from coterie.machine.files.written_paths import Read
 from coterie.machine.host.identity import config_folder
@@ -22,6 +23,7 @@ from coterie.workspaces import roles, tree
 from coterie.workspaces.inside import REPORTING_FILE
 from coterie.workspaces.messages import Findings, is_valid_name
 from coterie.workspaces.startup import sitecustomize as log
+from coterie.workspaces.unfinished import UnfinishedFiles
 
 LOG_FILE = "observed"
 GIT_LOG_FILE = "git-trace"
@@ -46,12 +48,6 @@ OF_ACCOUNT = re.compile(
 # These services start programs, which are then outside the job's tree of processes.
 SERVICE_SOCKET = re.compile(r"/((docker|podman|containerd)\.sock|systemd/private|tmux-\d+/[^/]+)$")
 CACHE_VARIABLE = re.compile(r"(HF|TORCH)_HOME|HF_\w+_CACHE|COTERIE_MEASUREMENTS")
-# The native code of these packages writes files only through Python or `NATIVE_WRITERS`.
-OBSERVED_PACKAGES = {
-    *("torch", "numpy", "safetensors", "pydantic_core", "psutil", "yaml", "cryptography"),
-    *("cffi_backend", "markupsafe", "zmq", "scipy", "chardet", "greenlet", "tornado", "zeroconf"),
-    *("sklearn", "charset_normalizer"),
-}
 
 
 def folder_identity(path: str) -> str:
@@ -87,6 +83,7 @@ class Observer:
         self._opened = defaultdict[str, set[str]](set)  # outside the workspace, by folder
         self._num_reads = Counter[str]()  # by folder
         self._lock = threading.Lock()
+        self.unfinished = UnfinishedFiles(workspace)
         (folder / LOG_FILE).touch()
         self._began_ns = (folder / LOG_FILE).stat().st_mtime_ns - CLOCK_ERROR_NS
 
@@ -155,7 +152,10 @@ class Observer:
         new = defaultdict[str, set[str]](set)
         with self._lock:
             for record in map(os.fsdecode, data.split(b"\0")[:-1]):
-                if record[1:] not in self._seen[record[:1]]:
+                if record[:1] in (log.BEGUN, log.FINISHED):
+                    with suppress(ValueError):  # A full disk has cut the record off.
+                        self.unfinished.see(record[:1], record[1:])
+                elif record[1:] not in self._seen[record[:1]]:
                     self._seen[record[:1]].add(record[1:])
                     new[record[:1]].add(record[1:])
             for kind, path, is_python in reads:
@@ -224,6 +224,12 @@ class Observer:
                 "stamps": news.stamps | {name: stamp_of(left[name]) for name in names},
             }
         return news.model_copy(update=values)
+
+    def unfinished_names(self, ended_ns: int | None = None) -> list[str]:
+        """Return `UnfinishedFiles.paths` as of the last report, without logs."""
+        with self._lock:
+            logs = self._seen[log.APPENDED] - self._seen[log.REPLACED]
+        return self._names(self.unfinished.paths(ended_ns) - logs)
 
     def whole_files_outside(self) -> dict[str, str]:
         """Return the files outside the workspace that hold only what the job has written.

@@ -95,7 +95,7 @@ class RemoteWorkspace:
         self._sent = dict(self._initial)
 
     def _relocate(self, admission: Admission) -> None:
-        """Make the absolute paths in text files lead into this workspace, as arguments do."""
+        """Make the absolute paths in its files lead into this workspace, as arguments do."""
         paths = {}
         for path, root in admission.roots.items():
             for old in (path, *(path_in(place, root) for place in admission.places)):

@@ -33,6 +33,7 @@ from coterie.runs.folder.written_files import (
     WORKSPACE_VARIABLE,
     WRITER_FILE,
     key_of,
+    timestamp_ns,
 )
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.endpoint import FetchError
@@ -108,6 +109,7 @@ class WorkspaceSession:
         self._has_ended = threading.Event()
         self._has_left = threading.Event()
         self._has_succeeded = False
+        self._ended_ns: int | None = None
         self.setup: Setup | None = None
         self.error: Exception | None = None
         self.is_leaving = False
@@ -121,6 +123,8 @@ class WorkspaceSession:
     def end(self, exit_code: int) -> None:
         """Say that none of the job's processes runs here any longer."""
         self._has_succeeded = not exit_code
+        if self._kind == "command":  # A script's workspace also gets the files of other machines.
+            self._ended_ns = timestamp_ns()
         self._update(was_guarded=exit_code == EXIT_CANNOT_RUN)
         self.is_leaving = True
         self._has_ended.set()
@@ -254,6 +258,8 @@ class WorkspaceSession:
             )
             listener = self._resources.enter_context(listening)
         self._observer = observer
+        looking = self._has_ended, observer.unfinished.look
+        threading.Thread(target=repeat_until, args=looking, daemon=True).start()
         if self._kind != "task":
             self._find_strays = partial(StrayProcesses().describe, location.path)
         return location.model_copy(update={"watch_variables": variables, "listener": listener})
@@ -320,6 +326,9 @@ class WorkspaceSession:
                 values["findings"] = findings
             elif observer:
                 values["findings"] = observer.news()
+            if observer:
+                ended_ns = self._ended_ns if has_left else None
+                values["unfinished"] = observer.unfinished_names(ended_ns)
             request = self._status.model_copy(update=values).encode()
             try:
                 if self._request(messages.STATUS, request).result():

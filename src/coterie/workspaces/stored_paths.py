@@ -1,4 +1,4 @@
-"""Finds the paths of workspaces in a job's files, and replaces them where the file is text."""
+"""Finds the paths of workspaces in a job's files, and replaces them in text and checkpoints."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.workspaces.compressed import CHUNK_BYTES, UNREADABLE, read_chunks, unpack
+from coterie.workspaces.stored_pickles import read_pickle, rewrite_checkpoint
 from coterie.workspaces.stored_records import StoredRecords
 
 OVERLAP_BYTES = 1 << 13  # which is more than any path has
@@ -26,7 +27,7 @@ def path_in(place: str, name: str) -> str:
 
 
 class Relocation:
-    """Replaces the beginnings of paths in text files, also where JSON has escaped them."""
+    """Replaces the beginnings of paths in checkpoints and in text, even if JSON escapes them."""
 
     def __init__(self, paths: Mapping[str, str]) -> None:
         # Between Windows and other systems, the rest of each path would have to change too.
@@ -40,7 +41,7 @@ class Relocation:
         self._pattern = re.compile(b"(?<!%s)(?:%s)" % (NAME_CHARACTER, b"|".join(choices)))
 
     def apply(self, files: Collection[Path], records: StoredRecords) -> list[Path]:
-        """Rewrite the text files that have such a path. They keep their times and permissions.
+        """Rewrite the files that have such a path. They keep their times and permissions.
 
         Returns:
             The files whose checksums or offsets might become wrong. If there are any, no file is
@@ -64,17 +65,28 @@ class Relocation:
 
     def _has_paths(self, path: Path) -> bool:
         with suppress(PermissionError):  # The job has locked this file or its folder.
-            if self._paths and path.is_file() and not (path.is_symlink() or is_binary(path)):
+            if self._paths and path.is_file() and not path.is_symlink():
+                if is_binary(path):
+                    return _has_any([read_pickle(path)], self._paths)
                 with path.open("rb") as file:
                     return _has_any(read_chunks(file), self._paths)
         return False
 
+    def _replace(self, text: bytes) -> bytes:
+        return self._pattern.sub(lambda found: self._paths[found[0]], text)
+
+    def _replace_in_string(self, text: bytes) -> bytes:
+        """Leave binary data alone, which a pickle stores as a string too."""
+        return self._replace(text) if _is_text(text) else text
+
     def _rewrite(self, source: Path, target: Path) -> bool:
+        if is_binary(source):
+            return rewrite_checkpoint(source, target, self._replace_in_string)
         with source.open("rb") as file, target.open("wb") as rewritten:
             while text := b"".join(file.readlines(CHUNK_BYTES)):
                 if not _is_text(text):
                     return False
-                rewritten.write(self._pattern.sub(lambda found: self._paths[found[0]], text))
+                rewritten.write(self._replace(text))
         return True
 
 

@@ -25,7 +25,8 @@ def patched(
             return replacement(original, *args, **options)
         return original(*args, **options)
 
-    is_builtin = isinstance(owner, ModuleType) and isinstance(original, BuiltinFunctionType)
+    unwrapped = getattr(original, "__wrapped__", original)  # A queued job wraps `open` first.
+    is_builtin = isinstance(owner, ModuleType) and isinstance(unwrapped, BuiltinFunctionType)
     wrapper = _Builtin(call, owner, name) if is_builtin else call
     for each in (owner, *other_owners):
         setattr(each, name, wrapper)

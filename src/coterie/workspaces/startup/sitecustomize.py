@@ -6,8 +6,10 @@ record is a letter for its kind, a path or a name, and a null byte.
 
 from __future__ import annotations
 
+import builtins
 import contextvars
 import functools
+import io
 import os
 import stat
 import sys
@@ -40,7 +42,10 @@ EXECUTED = "e"  # a file of Python code
 MISSING_MODULE = "n"
 NATIVE_PACKAGE = "c"
 REMOVED_LINK = "x"  # which stood for the first output folder of a resumed script
+BEGUN = "b"  # Unlike the others, these two are logged for each write.
+FINISHED = "f"  # a size, a modification time and a path
 UNWATCHED_EVENT = "coterie.unwatched"  # says whether Coterie itself makes the next calls
+TRIAL_EVENT = "coterie.trial"  # says whether the run would send the samples of a missing file
 FREQUENT_EVENTS = {"builtins.id", "object.__getattr__", "sys._getframe"}
 PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
 MAX_READS_IN_FOLDER = 100  # outside the workspace, where a dataset may have millions of files
@@ -74,6 +79,21 @@ class _Finder:
         return self._find(name, path)
 
 
+class _Open:
+    """Stands in for `open`, which is pickled by its name and does not bind as a method."""
+
+    def __init__(self, original: Callable[..., Any], call: Callable[..., Any]) -> None:
+        functools.update_wrapper(self, original)
+        self.__module__ = "io"
+        self._call = call
+
+    def __call__(self, /, *args: Any, **options: Any) -> Any:
+        return self._call(*args, **options)
+
+    def __reduce__(self) -> str:
+        return "open"
+
+
 class _Watcher:
     def __init__(self) -> None:
         self._log = os.environ[LOG_VARIABLE]
@@ -89,6 +109,8 @@ class _Watcher:
         self._logged: set[tuple[str, str]] = set()
         self._is_quiet = contextvars.ContextVar("is_quiet", default=False)
         self._is_own = contextvars.ContextVar("is_own", default=False)
+        self._is_trial = False
+        self._open = self._opening(io.open)
 
     def install(self) -> None:
         sys.addaudithook(self._audit)
@@ -106,17 +128,19 @@ class _Watcher:
             for folder in sys.path:  # The interpreter has listed them while it started.
                 self._see(IGNORED, folder)
             sys.meta_path.append(_Finder(self._see_missing_module))
-            if not self._has_filter:
-                sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder(self._find_writers))
-                for name in NATIVE_WRITERS.keys() & sys.modules.keys():
-                    self._watch_writers(sys.modules[name])
+        for module in (builtins, io):
+            vars(module)["open"] = self._open
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder(self._find_writers))
+        for name in NATIVE_WRITERS.keys() & sys.modules.keys():
+            self._watch_writers(sys.modules[name])
         if self._names:
             self._watch_variables()
 
     def _record(self, kind: str, text: str) -> None:
         if (kind, text) in self._logged:
             return
-        self._logged.add((kind, text))
+        if kind not in (BEGUN, FINISHED):
+            self._logged.add((kind, text))
         try:
             descriptor = _open(self._log, os.O_WRONLY | os.O_APPEND | getattr(os, "O_BINARY", 0))
             try:
@@ -130,7 +154,7 @@ class _Watcher:
         is_read = kind in (READ, LISTED, ABSENT)
         if (is_read and not self._has_reads) or (kind == IGNORED and not self._has_filter):
             return
-        is_ignored = self._is_quiet.get() or (is_read and self._is_own.get())
+        is_ignored = self._is_quiet.get() or (is_read and (self._is_own.get() or self._is_trial))
         if not isinstance(file, (str, bytes, os.PathLike)):
             return
         try:
@@ -179,6 +203,8 @@ class _Watcher:
             self._see(CREATED_FOLDER, args[0])
         elif event == UNWATCHED_EVENT:
             self._is_own.set(args[0])
+        elif event == TRIAL_EVENT:
+            self._is_trial = args[0]
         elif event == "coterie.remove_link":
             self._see(REMOVED_LINK, args[0])
         elif event == "socket.connect" and isinstance(args[1], str) and "\0" not in args[1]:
@@ -228,15 +254,56 @@ class _Watcher:
             parent, _, attribute = name.rpartition(".")
             owner = getattr(module, parent, None) if parent else module
             if hasattr(owner, attribute):
-                setattr(owner, attribute, self._writing(getattr(owner, attribute)))
+                write = self._writing(getattr(owner, attribute))
+                write.__module__ = module.__name__  # A pickle looks it up there.
+                setattr(owner, attribute, write)
 
     def _writing(self, original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)
         def write(*args: Any, **options: Any) -> Any:
-            self._see(REPLACED, args[1] if len(args) > 1 else options.get("f"))
-            return original(*args, **options)
+            self._see(REPLACED, file := args[1] if len(args) > 1 else options.get("f"))
+            path = self._begin(file)
+            result = original(*args, **options)
+            self._finish(path)
+            return result
 
         return write
+
+    def _opening(self, original: Callable[..., Any]) -> Any:
+        def open_file(file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+            opened = original(file, mode, *args, **options)
+            if ("w" in mode or "x" in mode) and (path := self._begin(file)):
+                buffer = getattr(opened, "buffer", opened)
+                self._finish_on_close(getattr(buffer, "raw", buffer), path)
+            return opened
+
+        return _Open(original, open_file)
+
+    def _finish_on_close(self, raw: Any, path: str) -> None:
+        handled = id(sys.exc_info()[1])  # A program may save while it handles an exception.
+        exc_info, is_finalizing = sys.exc_info, sys.is_finalizing
+
+        def close() -> None:
+            vars(raw).pop("close", None)
+            error = exc_info()[1]
+            if not is_finalizing() and (error is None or id(error) == handled):
+                self._finish(path, raw)
+            raw.close()
+
+        raw.close = close
+
+    def _begin(self, file: object) -> str:
+        if self._is_own.get() or not isinstance(file, (str, bytes, os.PathLike)):
+            return ""
+        self._record(BEGUN, path := os.path.abspath(os.fsdecode(file)))
+        return path
+
+    def _finish(self, path: str, raw: Any = None) -> None:
+        try:  # An opener, as that of `tempfile`, may have chosen another path.
+            status = self._own_lstat(path) if raw is None else os.fstat(raw.fileno())
+        except OSError, ValueError:
+            return
+        self._record(FINISHED, f"{status.st_size} {status.st_mtime_ns} {path}")
 
     def _see_command(self, command: Any) -> None:
         arguments = [command] if isinstance(command, (str, bytes, os.PathLike)) else command
