@@ -94,7 +94,8 @@ API = {
     "flower.client_app flower.client engines.ray.serve_app.build",
     "Strategies": " ".join(["parse", "sync.Strategy", *map(exported_name, TRANSFORMS)]),
     "Exceptions": "CoterieError JobError StrategyError JoinError TrainingError UserCodeError "
-    "NonFiniteError CheckpointError KnowledgeUpdateError Aborted PeerUnreachable Unavailable",
+    "NonFiniteError SampleError CheckpointError KnowledgeUpdateError Aborted PeerUnreachable "
+    "Unavailable",
 }
 CONSTANTS = ("tasks.environments.games.FIRST_SEEN",)  # among the names in API
 

@@ -123,8 +123,9 @@ def write_run(folder: Path, *events: dict[str, Any]) -> None:
 MODEL = ("--step", "--model", "--device", "--use")
 BATCH = ("--agents", "--invite", "--listen", "--keys", "--engine", "--ray-address", "--encoding")
 DATA = (
-    *("--label", "--ignore", "--objective", "--missing", "--date-order", "--encoding", "--model"),
-    *("--validation", "--split-by-time", "--split-by-group", "--forecast", "--series", "--known"),
+    *("--label", "--ignore", "--categorical", "--objective", "--missing", "--date-order"),
+    *("--encoding", "--model", "--validation", "--split-by-time", "--split-by-group"),
+    *("--forecast", "--series", "--known", "--gaps"),
 )
 START = ("--keys", "--continue", "--device", "--dashboard", "--resume", "--resume-from", "--from")
 MAX_NEW_TOKENS = ("--max-new-tokens", "--max-tokens")

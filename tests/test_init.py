@@ -45,6 +45,7 @@ PUBLIC = [
     "Lightning",
     "MultiTask",
     "NonFiniteError",
+    "SampleError",
     "Only",
     "Outer",
     "PeerUnreachable",
