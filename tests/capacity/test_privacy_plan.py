@@ -12,7 +12,9 @@ JOB = str(Path(__file__).parents[2] / "examples" / "19_federated" / "job.yaml")
 
 def plan(epsilon, *overrides):
     words = ["plan", JOB, f"--epsilon={epsilon}", "--json", *(f"--set={o}" for o in overrides)]
-    return json.loads(CliRunner().invoke(app, words).stdout)
+    result = CliRunner().invoke(app, words)
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
 
 
 def test_the_noise_spends_the_budget_over_the_jobs_rounds_and_cohort():

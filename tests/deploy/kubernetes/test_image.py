@@ -1,9 +1,13 @@
 import json
 import re
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
+from coterie.config import installed
+from coterie.deploy.kubernetes.environment import find_environment
+from coterie.errors import JobError
 from coterie.serving.loading.source import Source
 from tests.support.deployments import JOB, RUN, generate
 
@@ -57,6 +61,13 @@ def test_pytorch_suits_the_device(tmp_path, on_gpu):
 )
 def test_an_image_has_the_packages_of_the_code_and_the_options(deployment, case, package):
     assert package in (deployment(case)[0] / "image/requirements.txt").read_text()
+
+
+def test_no_image_is_planned_for_a_python_that_lacks_its_packages(tmp_path, monkeypatch):
+    monkeypatch.setattr(installed, "sys", SimpleNamespace(version_info=(3, 15)))
+    monkeypatch.setattr(installed, "_is_installed", lambda package: False)
+    with pytest.raises(JobError, match=r"the image needs it.*Use Python 3\.14"):
+        find_environment(None, tmp_path, [], ["ray"], on_gpu=False)
 
 
 def test_the_links_of_the_hubs_cache_become_files(tmp_path):

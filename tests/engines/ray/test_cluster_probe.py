@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from coterie.config.installed import needs_other_python
 from coterie.config.job import Job, parse_job
 from coterie.engines.ray import cluster_probe
 from coterie.engines.ray.cluster_probe import (
@@ -139,5 +140,6 @@ def test_a_cluster_that_is_started_here_gets_all_agents_or_is_refused(
 
 def test_without_ray_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_probe, "find_spec", lambda name: None)
-    with pytest.raises(JobError, match=r"not installed\. Run pip install .ray\[data,serve\]"):
+    remedy = "Use Python 3.14" if needs_other_python("ray") else r"pip install .ray\[data,serve\]"
+    with pytest.raises(JobError, match=f"not installed.*{remedy}"):
         resolve_ray_job(job())
