@@ -97,6 +97,8 @@ def hub(monkeypatch):
         vars(server).update(sent_bytes=0, has_ranges=True, has_lengths=True, requests=[], faults={})
         server.clock = virtual_clock(monkeypatch)
         use_endpoint(f"http://127.0.0.1:{server.server_port}", monkeypatch)
+        # The user may have set a time-out that overflows in the library's own requests.
+        monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", constants.DEFAULT_ETAG_TIMEOUT)
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
