@@ -125,7 +125,7 @@ def test_the_installed_uvicorn_needs_no_fallback(caplog):
 
 
 def remove_a_module_constant(monkeypatch):
-    monkeypatch.delattr(httptools_impl, "HEADER_RE")
+    monkeypatch.delattr("uvicorn.protocols.utils.HEADER_RE")
     monkeypatch.delitem(sys.modules, connections.__name__)
     monkeypatch.delattr(connections.__name__)
 
