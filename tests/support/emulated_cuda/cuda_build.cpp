@@ -3,6 +3,10 @@
 // that `import torch` uses, and the linker points all others at `unavailable`.
 #include <c10/util/Exception.h>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
+#include <torch/headeronly/version.h>
+#if TORCH_VERSION_MAJOR > 2 || TORCH_VERSION_MINOR >= 16
+#include <torch/csrc/distributed/c10d/symm_mem/nvshmem_extension.hpp>
+#endif
 
 extern "C" void unavailable() {
   TORCH_CHECK_NOT_IMPLEMENTED(false, "The emulated GPU lacks this function of libtorch_cuda.so. "
@@ -19,6 +23,8 @@ extern "C" void unavailable() {
   }
 DEFINE_CLASS(torch::cuda::CUDAPluggableAllocator, CUDAPluggableAllocator)
 DEFINE_CLASS(torch::inductor, AOTIModelContainerRunnerCuda)
+DEFINE_CLASS(c10d::nccl2, ProcessGroupNCCL)
+DEFINE_CLASS(c10d::symmetric_memory, NCCLSymmetricMemory)
 
 namespace c10d {
 struct ProcessGroupNCCL {
@@ -29,6 +35,17 @@ struct ProcessGroupNCCL {
 };
 void ProcessGroupNCCL::emit() {}
 ProcessGroupNCCL::Options::Options(bool) : Backend::Options("nccl") {}
+
+struct NCCLOptions : Backend::Options {  // PyTorch 2.16 has these options in their place.
+  NCCLOptions(bool);
+};
+NCCLOptions::NCCLOptions(bool) : Backend::Options("nccl") {}
+
+#if TORCH_VERSION_MAJOR > 2 || TORCH_VERSION_MINOR >= 16
+namespace nvshmem_extension {
+ShmemOps shmem_ops() { return {}; }
+}  // namespace nvshmem_extension
+#endif
 
 void*& get_gil_checker() {
   static void* checker;
