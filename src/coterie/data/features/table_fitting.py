@@ -46,7 +46,15 @@ from coterie.data.features.leaks import (
 from coterie.data.features.missing_marks import fit_marks, note_marks
 from coterie.data.features.table_split import LabelledRows, Split
 from coterie.data.features.tags import find_combination
-from coterie.data.features.text_tokens import MAX_TOKENS, needs_subwords, split_words, text_width
+from coterie.data.features.text_tokens import (
+    MAX_TOKENS,
+    hash_words,
+    longest_texts,
+    needs_subwords,
+    note_width,
+    split_words,
+    text_width,
+)
 from coterie.data.tables.column import Column
 from coterie.data.tables.csv_table import CsvTable, find_columns
 from coterie.errors import JobError
@@ -351,6 +359,7 @@ def fit_columns(
 ) -> tuple[list[dict[str, Any]], dict[str, str]]:
     """Return the keys of each column, and the reason for each one that is ignored."""
     budget = max(2, MAX_FEATURES // max(1, len(inputs)))
+    num_texts = sum(len(each.values) for each in inputs.values() if each.keys["type"] == "text")
     columns = []
     reasons = {}
     for name, column in inputs.items():
@@ -366,7 +375,7 @@ def fit_columns(
                 has_year = column.keys.get("order") != YEARLESS
                 fitted = _fit_dates(column.values[train_S], kind == "date", has_year, budget)
             case "text":
-                fitted = _fit_text(column.values.take(train_S))
+                fitted = _fit_text(column.values.take(train_S), name, num_texts, notes)
             case _:
                 fitted = column.reason
         if isinstance(fitted, str):
@@ -397,19 +406,22 @@ def _fit_dates(
     return {"parts": parts} if parts else CONSTANT
 
 
-def _fit_text(cells: Column) -> dict[str, Any] | str:
+def _fit_text(cells: Column, name: str, num_texts: int, notes: list[str]) -> dict[str, Any] | str:
     """Return the sizes of a text's encoding, estimated from a sample, or why it is ignored."""
     if not (sample := sample_cells(cells)):
         return CONSTANT
     subwords = needs_subwords(sample)
     texts = [split_words(cell, subwords) for cell in sample]
     lengths = [len(words) for words in texts]
-    limit = _power_of_two(max(lengths), MIN_WORD_LIMIT, MAX_TOKENS)
+    longest = max(len(hash_words(each, 1, MAX_TOKENS, subwords)) for each in longest_texts(cells))
+    limit = _power_of_two(max(longest, *lengths), MIN_WORD_LIMIT, MAX_TOKENS)
+    width = text_width(lengths, num_texts, limit)
+    notes += note_width(name, width, limit)
     # By Heaps' law, a vocabulary grows with about the square root of the amount of text.
     num_words = len({word for words in texts for word in words}) * (len(cells) / len(texts)) ** 0.5
     return {
         "buckets": _power_of_two(BUCKETS_PER_VALUE * num_words, MIN_BUCKETS, MAX_BUCKETS),
-        "max_tokens": text_width(lengths, len(cells), limit),
+        "max_tokens": width,
         **({"subwords": True} if subwords else {}),
     }
 

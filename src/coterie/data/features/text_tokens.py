@@ -6,6 +6,7 @@ Stored weights depend on how words are split and hashed, so neither may change.
 from __future__ import annotations
 
 import hashlib
+import heapq
 import math
 import re
 import unicodedata
@@ -20,6 +21,8 @@ import numpy as np
 from coterie.data.features.text_tokenizer import TextTokenizer
 from coterie.data.pretrained.loading import load_tokenizer
 from coterie.data.pretrained.task_model import locate_version
+from coterie.data.tables.column import Column
+from coterie.machine.limits.resources import memory_limit_bytes
 
 Tokenize = Callable[[Sequence[str], int], list[list[int]]]  # of texts and a limit on their length
 HASHES_PER_CATEGORY = 4  # Two categories almost never collide in all of them.
@@ -27,7 +30,10 @@ SUBWORD_SIZES = 3, 4
 FOREIGN_SHARE = 0.2
 START_CHARS = 50_000
 MAX_TOKENS = 8192  # of a text
-MAX_STORED_TOKENS = 1 << 26  # of a column, in 256 MB
+MEMORY_FRACTION = 1 / 8  # for the stored tokens, of which encoding and splitting make copies
+TOKEN_BYTES = 4
+NUM_LONGEST = 32
+MEMORY_NOTE = "This machine's memory limits the texts"
 WIDTH_STEP = 32
 # Thai, Lao, Burmese, Khmer, Japanese and Chinese have no spaces between words.
 UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
@@ -82,17 +88,35 @@ def count_words(text: str) -> float:
     return len(text.split()) + len(_PAIR.findall(text)) / 2
 
 
-def text_width(lengths: Sequence[int], num_rows: int, limit: int) -> int:
-    """Return how many tokens of a text are read: up to the model's limit, if the rows then fit.
+def longest_texts(cells: Column) -> list[str]:
+    """Return a column's longest texts, which a random sample would miss."""
+    return heapq.nlargest(NUM_LONGEST, cells.distinct[0], key=len)
 
-    Rows are stored with padding. In a large table, they are only as wide as 99% of its texts need.
 
-    >>> text_width([20, 40], 1_000, limit=512), text_width([20, 40], 5_000_000, limit=512)
+def text_width(lengths: Sequence[int], num_texts: int, limit: int) -> int:
+    """Return how many tokens of a text are read: up to the model's limit, if the memory allows.
+
+    All `num_texts` of a table are stored with padding. They are never narrower than 99% of the
+    sampled `lengths` need.
+
+    >>> text_width([20, 40], 1_000, limit=512), text_width([20, 40], 10**12, limit=512)
     (512, 64)
     """
+    # The free memory would give a repeated command another job.
+    num_fitting = int(MEMORY_FRACTION * memory_limit_bytes()) // TOKEN_BYTES // num_texts
     needed = max(float(np.quantile(lengths, 0.99)), 1.0)
-    width = max(math.ceil(needed / WIDTH_STEP), MAX_STORED_TOKENS // num_rows // WIDTH_STEP)
+    width = max(math.ceil(needed / WIDTH_STEP), num_fitting // WIDTH_STEP)
     return min(WIDTH_STEP * width, limit, MAX_TOKENS)
+
+
+def note_width(name: str, width: int, limit: int) -> list[str]:
+    """Return a line if the memory, and not the model, decides where texts are truncated."""
+    if width >= min(limit, MAX_TOKENS):
+        return []
+    return [
+        f"{MEMORY_NOTE} of {name} to {width} words or tokens, also in "
+        "predictions. To read more, raise the column's `max_tokens` in the job."
+    ]
 
 
 def hash_words(text: str, num_buckets: int, max_tokens: int, subwords: bool = False) -> list[int]:

@@ -12,6 +12,7 @@ from coterie.config.installed import require_package
 from coterie.data.features.column_cells import spelling
 from coterie.data.features.table_fitting import FittedTable, SchemaOptions, fit_table
 from coterie.data.features.table_split import Split
+from coterie.data.features.text_tokens import MEMORY_NOTE
 from coterie.data.files.sources import DataSource, choose_encoding
 from coterie.data.metrics import are_unequal
 from coterie.data.samples.sample_files import reading
@@ -70,15 +71,17 @@ def table_job(
         values |= _annealed_keys(fitted.num_train, FACTORS_RATE, weight_decay=0.0)
     if fitted.keys.get("classes") and are_unequal(fitted.labelled.targets_S):
         values["best"] = "balanced_accuracy"
+    notes = fitted.notes
     if schema.model:
-        values = with_encoder(values, table, schema.model, root, schema.max_tokens)
+        values, widths = with_encoder(values, table, schema.model, root, schema.max_tokens)
+        notes = [each for each in notes if not each.startswith(MEMORY_NOTE)] + widths
     else:
         values = with_embeddings(values)
     return values, [
         *detected,
         *_describe(fitted),
         *describe_schema(values["task"], fitted.reasons),
-        *fitted.notes,
+        *notes,
         *_advice(fitted, is_classification),
     ]
 

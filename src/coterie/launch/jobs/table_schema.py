@@ -11,7 +11,7 @@ from typing import Any
 from coterie.config.column_spec import ColumnSpec
 from coterie.data.features.column_cells import sample_cells
 from coterie.data.features.column_dates import ORDER_NAMES
-from coterie.data.features.text_tokens import pretrained_tokenizer, text_width
+from coterie.data.features.text_tokens import note_width, pretrained_tokenizer, text_width
 from coterie.data.tables.csv_table import MAX_LISTED_COLUMNS, CsvTable, list_columns
 from coterie.errors import JobError
 from coterie.runs.log.event_text import aligned, join_some, printable
@@ -87,8 +87,8 @@ def with_embeddings(job: dict[str, Any]) -> dict[str, Any]:
 
 def with_encoder(
     job: dict[str, Any], table: CsvTable, name: str, root: Path, max_tokens: int | None = None
-) -> dict[str, Any]:
-    """Return the keys of a job that fine-tunes a pretrained encoder on the table's texts."""
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the keys of a job that fine-tunes a pretrained encoder on the texts, and notes."""
     import torch
 
     from coterie.launch.jobs.image_job import FINE_TUNING_ADAMW, relative_path
@@ -107,18 +107,23 @@ def with_encoder(
         raise JobError(f"The model reads at most {limit} tokens. Lower --max-length.")
     tokenize = pretrained_tokenizer(name, ".")
     assert tokenize is not None
+    notes = []
     for column in texts:
         lengths = [*map(len, tokenize(sample_cells(table.cells(column["name"])), limit))]
-        column["max_tokens"] = max_tokens or text_width(lengths, len(table.rows), limit)
+        column["max_tokens"] = max_tokens or text_width(
+            lengths, len(texts) * len(table.rows), limit
+        )
+        notes += note_width(column["name"], column["max_tokens"], max_tokens or limit)
         del column["buckets"]
         column.pop("subwords", None)
     if all(column["type"] in ("text", "ignored") for column in columns):
         task["model"] = {**task["model"], "with": {"depth": 0}}
     task["pretrained"] = relative_path(Path(name), root) if Path(name).is_dir() else name
     epochs = min(10, max(3, math.ceil(ENCODER_STEPS * ENCODER_BATCH / len(table.rows))))
-    return job | {
+    keys = {
         "task": {**task, "columns": columns},
         "optimizer": {"call": FINE_TUNING_ADAMW, "with": {"lr": 3e-5, "head_lr": 1e-3}},
         "batch": ENCODER_BATCH,
         "until": {"epochs": epochs},
     }
+    return job | keys, notes
