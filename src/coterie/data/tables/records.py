@@ -98,7 +98,26 @@ def _read_chosen(file: DataFile, needed: Sequence[str], choose: Choose) -> CsvTa
     content = file.read_unicode()
     if names := _header_without(content, needed):
         choose(names)  # This reports a mistyped name before the rest of the file is parsed.
-    return _parse_table(file, content, needed, (), lambda table: table.select(choose(table.names)))
+
+    def select(table: CsvTable) -> CsvTable:
+        notes = (*table.notes, *_note_unnamed(table))
+        return replace(table.select(choose(table.names)), notes=notes)
+
+    return _parse_table(file, content, needed, (), select)
+
+
+def _note_unnamed(table: CsvTable) -> list[str]:
+    """Report the values below empty cells of the header, except for the index of pandas or R."""
+    notes = []
+    for place in (place for place, name in enumerate(table.names) if not name):
+        values, _ = table.columns[place].distinct
+        is_index = place == 0 and len(values) == len(table.rows)
+        if not is_index and any(map(str.strip, values)):
+            notes.append(
+                f"Column {place + 1} has no name, so its values are not read. To use them, name "
+                "it in the header."
+            )
+    return notes
 
 
 def _header_without(content: bytes, needed: Sequence[str]) -> Sequence[str]:
