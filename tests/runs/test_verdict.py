@@ -137,3 +137,13 @@ def test_a_loss_of_nan_does_not_beat_the_baseline(tmp_path):
     data, broken = (TensorDataset(each, LABELS) for each in (INPUTS, INPUTS * math.nan))
     result = train(Supervised("t", nn.Linear(3, 3), data, broken), tmp_path)
     assert "is nan, against 0.80" in result.summary["baseline"][0]["warning"]
+
+
+def test_a_lower_loss_does_not_hide_an_accuracy_below_that_of_a_constant(tmp_path):
+    def with_errors(predictions, targets):
+        is_constant = bool((predictions == predictions[0]).all())
+        return accuracy(predictions, targets) if is_constant else 0.6
+
+    summary = train(classifier(accuracy=with_errors), tmp_path, best="test_loss").summary
+    (entry,) = summary["baseline"]
+    assert "its `accuracy` is 0.6, against 0.7" in entry["warning"]

@@ -82,7 +82,19 @@ def compare_with_baselines(
                 if name == BASE_MODEL and stored and _is_clearly_worse(score, value):
                     entry["outperformed"] = True
                     warning = _outperformed_warning(score, value, stored.num_steps)
+                if not warning and (name, metric) == (CONSTANT, prefix + TEST_LOSS):
+                    warning = _accuracy_warning(job, task, prefix + "accuracy", metrics, values)
                 yield entry | {"warning": warning}
+
+
+def _accuracy_warning(
+    job: Job, task: str, metric: str, metrics: Mapping[str, float], values: dict[str, list[float]]
+) -> str:
+    """Check the figure that users read, since the best of many losses can win on random labels."""
+    if metric not in metrics or metric not in values or metrics[metric] >= max(values[metric]):
+        return ""
+    score = BestScore(metric, metrics[metric], False, {}, 0, 0)
+    return _warning(job, task, CONSTANT, score, max(values[metric]))
 
 
 def withhold_outperformed(run: Path, comparisons: Iterable[Mapping[str, Any]]) -> None:
