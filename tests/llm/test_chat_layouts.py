@@ -149,3 +149,15 @@ def test_a_folder_gives_its_splits_at_any_depth(tmp_path):
     (tmp_path / "a/train").rename(tmp_path / "a/test")
     with pytest.raises(JobError, match="Name the files to train on"):
         folder_splits(DataSource.of(tmp_path))
+
+
+def test_a_split_may_have_a_longer_name_unless_two_could_be_meant(tmp_path):
+    (tmp_path / "data").mkdir()
+    for split in ("train_sft", "val_sft", "test_sft"):
+        (tmp_path / f"data/{split}-00000-of-00001.jsonl").write_text("{}")
+    *sides, _ = folder_splits(DataSource.of(tmp_path))
+    names = [each.path.name.split("-")[0] for side in sides for each in side.files()]
+    assert names == ["train_sft", "val_sft"]
+    (tmp_path / "data/train_gen-00000-of-00001.jsonl").write_text("{}")
+    with pytest.raises(JobError, match=r"train_gen and train_sft.*'.*train_gen-\*'"):
+        folder_splits(DataSource.of(tmp_path))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
 
 from coterie.data.files.hub_splits import SPLIT_WORDS, splits_by_file_name
@@ -22,7 +23,14 @@ def folder_splits(source: DataSource) -> tuple[DataSource, DataSource | None, li
         path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file()
     )
     splits = splits_by_file_name(names)
-    if "train" not in splits:
+    trained = _named(splits, "train")
+    if len(trained) > 1:
+        pattern = Path(folder, "data", f"{trained[0]}-*")
+        raise JobError(
+            f"{folder} has the splits {' and '.join(trained)}, so it is unclear which is for "
+            f"training. Name its files, as in '{pattern}'."
+        )
+    if not trained:
         found = join_some([name for own in splits.values() for name in own], ", ")
         raise JobError(
             f"{folder} has {f'only {found}' if found else 'no data files'}, so nothing in it is "
@@ -30,11 +38,23 @@ def folder_splits(source: DataSource) -> tuple[DataSource, DataSource | None, li
         )
     # The Hub counts `eval` as a test split, but a fine-tuning's own scripts validate on it.
     evaluated = [name for name in splits.get("test", ()) if "eval" in name.lower()]
-    held_out = next((splits[s] for s in SPLIT_WORDS["validation"] if s in splits), evaluated)
-    line = f"Training reads {join_some(splits['train'], ', ')} in {folder}"
+    validating = _named(splits, "validation")
+    held_out = splits[validating[0]] if len(validating) == 1 else evaluated
+    line = f"Training reads {join_some(splits[trained[0]], ', ')} in {folder}"
     line += f", and validation reads {join_some(held_out, ', ')}." if held_out else "."
     train, validation = (
         DataSource.of([Path(source.names[0], name) for name in own], source.root)
-        for own in (splits["train"], held_out)
+        for own in (splits[trained[0]], held_out)
     )
     return train, validation if held_out else None, [line]
+
+
+def _named(splits: Collection[str], purpose: str) -> list[str]:
+    """Return the split with this purpose's usual name, or else those whose names contain one.
+
+    >>> _named(["train_sft", "test_sft"], "train"), _named(["train_sft", "train"], "train")
+    (['train_sft'], ['train'])
+    """
+    words = SPLIT_WORDS[purpose]
+    exact = [word for word in words if word in splits]
+    return exact[:1] or [each for each in splits if set(each.split("_")).intersection(words)]
