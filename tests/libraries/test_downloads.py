@@ -144,6 +144,12 @@ def test_a_silent_connection_is_replaced(hub, monkeypatch, silent):
     assert (folder / "m.gguf").read_bytes() == CONTENT
 
 
+@pytest.mark.parametrize("variable", ["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"])
+def test_a_time_out_that_stands_for_never_does_not_overflow(hub, monkeypatch, variable):
+    monkeypatch.setattr(constants, variable, 10**12)
+    assert download() == CONTENT
+
+
 def test_a_full_disk_is_named_before_the_download(hub, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=10))
     with pytest.raises(DownloadError, match=r"disk is full.*are needed in.*HF_HOME"):

@@ -22,6 +22,7 @@ MAX_DELAY_S = 30.0
 QUIET_S = 5.0
 CONNECT_TIMEOUT_S = 10.0
 SILENCE_TIMEOUT_S = 30.0
+MAX_TIMEOUT_S = 86_400.0  # Users set huge time-outs to mean "never", which overflow in sockets.
 NUM_THREADS = 4
 
 
@@ -85,7 +86,7 @@ def timeouts_s() -> dict[str, float]:
     """Return for how long each phase of a request may be silent."""
     from huggingface_hub import constants
 
-    silence_s = max(SILENCE_TIMEOUT_S, constants.HF_HUB_DOWNLOAD_TIMEOUT)
+    silence_s = min(max(SILENCE_TIMEOUT_S, constants.HF_HUB_DOWNLOAD_TIMEOUT), MAX_TIMEOUT_S)
     return {"connect": CONNECT_TIMEOUT_S, "read": silence_s, "write": silence_s, "pool": silence_s}
 
 
@@ -115,7 +116,7 @@ def _limit_silence(request: Any) -> None:
     if _is_own_request.get():
         own_s = request.extensions.get("timeout", {})
         limits_s = {phase: max(each, own_s.get(phase) or 0) for phase, each in timeouts_s().items()}
-        request.extensions["timeout"] = limits_s
+        request.extensions["timeout"] = {k: min(v, MAX_TIMEOUT_S) for k, v in limits_s.items()}
 
 
 def _note_response(response: Any) -> None:
