@@ -35,6 +35,7 @@ from coterie.runs.log.event_text import join_some
 JSON_SUFFIXES = (".json", ".jsonl")
 REWRITE = "Write the whole table again with one schema."
 Choose = Callable[[Sequence[str]], Sequence[str]]
+UNNAMED = "has no name, so its values are not read. To use them, name it in the header."
 
 
 def read_records(
@@ -113,10 +114,7 @@ def _note_unnamed(table: CsvTable) -> list[str]:
         values, _ = table.columns[place].distinct
         is_index = place == 0 and len(values) == len(table.rows)
         if not is_index and any(map(str.strip, values)):
-            notes.append(
-                f"Column {place + 1} has no name, so its values are not read. To use them, name "
-                "it in the header."
-            )
+            notes.append(f"Column {place + 1} {UNNAMED}")
     return notes
 
 

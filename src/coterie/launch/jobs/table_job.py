@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ from coterie.data.samples.sample_files import reading
 from coterie.data.series.fitting import ForecastOptions, fit_forecast
 from coterie.data.tables.csv_table import find_columns, list_columns
 from coterie.data.tables.kept_tables import keep_table
-from coterie.data.tables.records import read_all_columns
+from coterie.data.tables.records import UNNAMED, read_all_columns
 from coterie.errors import JobError
 from coterie.launch.jobs.held_out import HeldOutOptions, with_validation
 from coterie.launch.jobs.table_schema import describe_schema, with_embeddings, with_encoder
@@ -64,7 +65,10 @@ def table_job(
     split_keys = fitted.split.job_keys()
     if test:
         split_keys = {"test": test.job_value(root), "split_version": fitted.split.version}
-    keep_table(path, table, table.names[-1])
+    # The run shows the other notes, but it reads only the job's columns.
+    unnamed = [note for note in table.notes if note.endswith(UNNAMED)]
+    others = tuple(note for note in table.notes if note not in unnamed)
+    keep_table(path, replace(table, notes=others), table.names[-1])
     task = _task_keys(path, root, encoding, split_keys)
     values = {"task": {**task, **fitted.keys}, **_training_keys(fitted.num_train)}
     if any("factors" in column for column in fitted.keys["columns"]):
@@ -81,6 +85,7 @@ def table_job(
         *detected,
         *_describe(fitted),
         *describe_schema(values["task"], fitted.reasons),
+        *unnamed,
         *notes,
         *_advice(fitted, is_classification),
     ]
