@@ -6,7 +6,9 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
+from typer.testing import CliRunner
 
+from coterie.cli import app
 from coterie.config.job import load_job
 from coterie.errors import JobError
 from coterie.runs.log.event_log import read
@@ -140,3 +142,20 @@ def test_options_reach_the_job_and_an_edited_job_is_kept():
 def test_bad_input_is_refused_before_anything_is_written(arguments, problem):
     assert problem in finetune(arguments=arguments)[0]["error"]
     assert sorted(path.name for path in Path().iterdir()) == ["base", "chats.jsonl"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keys", ["agents: 1", "agents: 2"])
+@pytest.mark.parametrize("lora", ["8", "null"])
+def test_a_job_file_delivers_no_model_that_is_worse_than_its_base(keys, lora, monkeypatch):
+    monkeypatch.setattr("coterie.training.baseline.MAX_COPIED_VALUES", 0)
+    Path("own.yaml").write_text(
+        "name: own\n"
+        f"task: {{kind: language_model, model: base, train: chats.jsonl, lora: {lora}}}\n"
+        "optimizer: {call: 'torch.optim:AdamW', with: {lr: 0.02, maximize: true}}\n"
+        f"batch: 8\nuntil: {{steps: 10}}\n{keys}\n"
+    )
+    result = CliRunner().invoke(app, ["train", "own.yaml"])
+    assert "no better than the base model" in result.output
+    with pytest.raises(JobError, match="The base model is better"):
+        Source.find(Path("runs/own")).weights()

@@ -195,7 +195,8 @@ def test_an_export_gives_the_outputs_of_the_run(root: Path, lora: int | None) ->
 def test_a_merged_model_stops_where_its_responses_end(root: Path) -> None:
     transformers.GenerationConfig(eos_token_id=9).save_pretrained("base")
     train(root, steps=1)
-    CliRunner().invoke(app, ["export", "tuned", "--to", "huggingface", "--merge"])
+    options = "--to", "huggingface", "--merge", "--step", "latest"  # One step may lose to the base.
+    assert CliRunner().invoke(app, ["export", "tuned", *options]).exit_code == 0
     assert transformers.GenerationConfig.from_pretrained("tuned-merged").eos_token_id == [9, 0]
 
 

@@ -147,8 +147,8 @@ class LanguageModelSpec(SplitSpec):
     max_grad_norm: Positive | None = 1.0
     """The norm to which the gradient is clipped. With `null`, it is not clipped."""
     evaluate_start: Flag | None = None
-    """Whether a run that imitates responses also evaluates its initial weights, and warns if it
-    does not improve on them. `coterie finetune` sets it."""
+    """Whether a run that imitates responses also evaluates its initial weights, and withholds
+    a result that is worse. The default is true."""
     trust_remote_code: Flag = False
     """Whether Python code that comes with the model may run."""
     dpo: DpoSpec | None = None
@@ -187,6 +187,11 @@ class LanguageModelSpec(SplitSpec):
         if not self.dpo and (roles := self.columns.keys() & {"chosen", "rejected"}):
             raise JobError(f"The column `{min(roles)}` needs the section `dpo`. Add it.")
         return self
+
+    @property
+    def evaluates_start(self) -> bool:
+        """Whether the run imitates responses, and compares its result with its initial weights."""
+        return self.evaluate_start is not False and not self.objective
 
     @property
     def objective(self) -> DpoSpec | GrpoSpec | DistillationSpec | None:

@@ -123,8 +123,8 @@ def write_job(
     trial, checked = check_functions(prepared.spec, Path.cwd()) if is_dry_run else ([], None)
     if checked is not None:
         prepared = replace(prepared, example=checked.example, notes=checked.notes)
-    if settings.compare and not prepared.spec.objective:
-        prepared.values["task"]["evaluate_start"] = True
+    if not prepared.spec.objective:
+        prepared.values["task"]["evaluate_start"] = settings.compare
     path = write_numbered_job(prepared.values, overrides)
     advice = _how_to_change(path, "train" if source else "federate")
     if prepared.spec.online and needs_caller(prepared.spec.online.functions):
@@ -352,14 +352,30 @@ class Finetuning(ReadyJob):
 
 
 def show_logged_comparison(job: Job, write_output: WriteOutput, run_folder: Path) -> dict[str, Any]:
-    """End the run of a job file without loading a model, and return fields for the JSON summary."""
+    """End the run of a job file with its comparison, and return fields for the JSON summary."""
     assert isinstance(job.task, LanguageModelSpec)
     try:
-        fields, lines = closing_report(job.task, job.root, run_folder)
+        closing = _measure_if_unlogged(job, run_folder)
+        fields, lines = closing_report(job.task, job.root, run_folder, closing)
+        lines = [*withhold_if_worse(closing, run_folder)[1:], *lines] if closing else lines
     except Exception as error:  # The run is complete, so nothing may make it look failed.
         fields, lines = {}, [_failure_warning(error)]
     write_output(None, ["", *lines])
     return fields
+
+
+def _measure_if_unlogged(job: Job, run_folder: Path) -> Closing | None:
+    """Compare the models here if this machine's agents could keep no copy of the initial one."""
+    spec = job.task
+    assert isinstance(spec, LanguageModelSpec)
+    is_here = job.agents.local != 0 and job.engine.kind == "local"
+    if spec.lora or not spec.evaluates_start or job.federation or job.agents.in_pool or not is_here:
+        return None
+    if spec.validation == 0 or not (run_folder / BEST_FILE).exists() or Closing.logged(run_folder):
+        return None
+    from coterie.launch.evaluation.probes import measure_closing
+
+    return measure_closing(job, run_folder)
 
 
 def _failure_warning(error: Exception) -> str:

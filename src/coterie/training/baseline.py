@@ -42,7 +42,7 @@ class Baseline:
         self._parts = {k: v for k, v in parts.items() if _has_usual_score(v)}
         for part in self._parts.values():
             vars(part).setdefault("constant_scores", None)
-        self._has_base = kind == "language_model" and task.spec.evaluate_start
+        self._has_base = kind == "language_model" and task.spec.evaluates_start
         self._start_losses: list[float] = []
         self._initial = {}
         tensors = self._tensors() if self._has_base or kind in UNTRAINED_KINDS else {}

@@ -41,6 +41,7 @@ def root(tmp_path_factory):
 
 def job_of(root, task=None, **keys):
     spec = {"model": "base", "train": "chats.jsonl", "lora": None, "max_grad_norm": 0.5}
+    spec["evaluate_start"] = False  # Tests count the passes and evaluations of training.
     values = {
         "name": "run",
         "task": {"kind": "language_model", "precision": "float32", **spec, **(task or {})},

@@ -222,7 +222,7 @@ def _request_scores(run: Run) -> Wait:
     # Rounds of asynchronous members cannot be compared.
     min_round = 0 if run.planning.is_asynchronous else run.progress.ledger.next_round - 1
     task = run.job.task
-    has_start = isinstance(task, LanguageModelSpec) and task.evaluate_start and task.lora
+    has_start = isinstance(task, LanguageModelSpec) and task.evaluates_start and task.lora
     order = messages.Evaluate(
         group_version=run.membership.group.version,
         wanted=wanted_weights(run),

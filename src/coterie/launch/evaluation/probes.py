@@ -12,14 +12,17 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from coterie.config.job import Job
+from coterie.config.job import Job, load_job
 from coterie.config.language_model import LanguageModelSpec
+from coterie.data.samples.split_record import SPLIT_FILE, SplitRecord, following
 from coterie.errors import CoterieError
+from coterie.launch.evaluation.closing import Closing
 from coterie.launch.jobs.finetune import FinetuningJob
 from coterie.llm.chat.image_inputs import job_vision
 from coterie.llm.generation.plain_engine import PlainEngine
 from coterie.llm.generation.request import Sampling
 from coterie.llm.training.loss import example_losses
+from coterie.llm.training_data.validation_split import MAX_VALIDATION_RECORDS
 from coterie.machine.compute.devices import visible_gpus
 from coterie.machine.compute.precision import training_dtype, tuned_dtype
 from coterie.machine.compute.torch_device import best_device, empty_cache, fork_random_state
@@ -80,6 +83,28 @@ def probe_result(
     own.zero_grad()
     own.load_state_dict(read_weights(source.weights(step).path))
     return _probe(own, prepared, root)
+
+
+def measure_closing(job: Job, run_folder: Path) -> Closing:
+    """Score a finished job's starting point and its best weights, with one model in memory."""
+    from coterie.runs.checkpoints.stored_weights import BEST
+    from coterie.serving.loading.language_run import load_start
+    from coterie.serving.loading.load import load_trained
+    from coterie.serving.loading.source import Source
+    from coterie.tasks.fine_tuning import LanguageModel
+
+    source = Source.find(run_folder)
+    spec = load_job(run_folder / "job.yaml").task  # The run has filled in keys that select data.
+    assert isinstance(spec, LanguageModelSpec)
+    with following(SplitRecord.read(run_folder / SPLIT_FILE)):
+        examples = LanguageModel(job.name, spec, job.root).examples.validation
+    held_out = examples[:: math.ceil(len(examples) / MAX_VALIDATION_RECORDS)]
+    vision = job_vision(spec, job.root)
+    _free_memory()
+    before = example_losses(load_start(spec, job.root, best_device()), held_out, vision)
+    _free_memory()
+    trained = load_trained(source, source.outperformed_step or BEST, device=best_device())
+    return Closing(before, example_losses(trained.module, held_out, vision), len(held_out))
 
 
 def _probe(model: Any, prepared: FinetuningJob, root: str) -> Probe:

@@ -119,7 +119,7 @@ class SplitLanguageModel(PretrainedSplit):
         self._can_pack = traits_of(self.source).can_pack
         if unpacked := unpacked_warning(self._can_pack, self.size.params):
             self.warnings = (*self.warnings, unpacked)
-        self._evaluates_start = bool(spec.evaluate_start)
+        self._evaluates_start = spec.evaluates_start
         self._has_dropout = bool(spec.lora and spec.lora.dropout) or _has_dropout(
             self.source.config
         )
