@@ -20,7 +20,7 @@ from pathlib import Path
 import psutil
 
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
-from benchmarks.pool.jobs import FIRST, Cluster, Failure, Found, cluster, wait_for
+from benchmarks.pool.jobs import FIRST, Cluster, Failure, cluster, wait_for
 from benchmarks.pool.pool_task import NUM_FEATURES
 from benchmarks.pool.sides import PoolSide
 from benchmarks.pool.simulation import CORES, Arrival
@@ -74,7 +74,7 @@ class Scenario:
             self.side.submit(name, Arrival(0, 0, 0))
         self._await_training(len(CORES))
 
-    def _wait(self, find: Callable[[], Found | None], what: str) -> Found:
+    def _wait[Found](self, find: Callable[[], Found | None], what: str) -> Found:
         return wait_for(find, self._end_s - time.time(), what)
 
     def _first_step_s(self, name: str, after_s: float) -> float | None:

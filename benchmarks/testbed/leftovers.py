@@ -115,11 +115,10 @@ def watch(bed: str, owner_pid: int, parents: Sequence[Path]) -> None:
     """Wait until stdin closes or the owner dies, and then remove the testbed."""
     poll = select.poll()
     poll.register(sys.stdin.fileno(), select.POLLIN | select.POLLHUP)
-    # A forked child of the owner may hold the pipe open, so the owner's death is watched as well.
-    with suppress(OSError, AttributeError):
-        poll.register(os.pidfd_open(owner_pid), select.POLLIN)
     print("ready", flush=True)
-    poll.poll()
+    # A forked child of the owner may hold the pipe open, so the owner's death is watched as well.
+    while not poll.poll(100) and os.getppid() == owner_pid:
+        pass
     remove(bed, parents)
 
 

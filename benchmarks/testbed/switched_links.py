@@ -14,6 +14,7 @@ import shutil
 import struct
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
@@ -66,8 +67,7 @@ class SwitchedLinks:
 
     def build(self, mbit_by_host: Mapping[str, float | None]) -> None:
         with ExitStack() as stack:
-            memory = os.memfd_create("ports")
-            stack.callback(os.close, memory)
+            memory = stack.enter_context(tempfile.TemporaryFile(dir="/dev/shm")).fileno()
             os.ftruncate(memory, len(self._names) * ctypes.sizeof(switch.Port))
             ports = switch.shared_ports(memory, len(self._names))
             self.ports = dict(zip(self._names, ports, strict=True))

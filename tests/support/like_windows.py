@@ -22,10 +22,10 @@ import psutil
 POSIX_MODULES = {"fcntl", "grp", "pty", "pwd", "resource", "syslog", "termios", "tty"}
 POSIX_NAMES = {
     "os": "O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK POSIX_FADV_DONTNEED PRIO_PROCESS WNOHANG "
-    "chown fchmod fchown fdatasync fork forkpty get_blocking getegid geteuid getgid getloadavg "
+    "chown fchmod fchown fdatasync fork forkpty getegid geteuid getgid getloadavg "
     "getpgid getpgrp getpriority getsid getuid killpg lockf memfd_create mkfifo nice openpty "
     "pidfd_open pipe2 posix_fadvise posix_fallocate posix_spawn pread preadv pwrite readv "
-    "register_at_fork sched_getaffinity sched_setaffinity sched_yield sendfile set_blocking "
+    "register_at_fork sched_getaffinity sched_setaffinity sched_yield sendfile "
     "setpgid setpriority setsid statvfs sync sysconf uname wait wait3 wait4 writev",
     "signal": "ITIMER_REAL SIGALRM SIGCHLD SIGCONT SIGHUP SIGKILL SIGPIPE SIGQUIT SIGSTOP SIGTSTP "
     "SIGUSR1 SIGUSR2 SIGWINCH alarm pause pthread_kill pthread_sigmask setitimer sigtimedwait "

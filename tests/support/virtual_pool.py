@@ -98,8 +98,8 @@ class VirtualPool:
         began_s = time.time()
         connect = sqlite3.connect
 
-        def connect_without_syncing(*arguments):
-            (connection := connect(*arguments)).execute("PRAGMA synchronous = OFF")
+        def connect_without_syncing(*arguments, **options):
+            (connection := connect(*arguments, **options)).execute("PRAGMA synchronous = OFF")
             return connection
 
         def dial(endpoints):

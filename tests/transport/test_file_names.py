@@ -18,7 +18,7 @@ from coterie.workspaces.messages import Findings
 
 def check_script_file(name):
     files = SimpleNamespace(folder=Path(), is_watched=lambda name: True)
-    if not SharedFolder(files, "desk", is_hub=True)._is_valid(name):
+    if not SharedFolder(files, "desk", is_hub=True).is_valid(name):
         raise ValueError(name)
 
 

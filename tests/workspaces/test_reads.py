@@ -26,6 +26,7 @@ observe_job(False)
 sys.exit(subprocess.call(sys.argv[1:]))
 """
 WITHOUT_ROOT = """
+import array  # `recv_fds` imports it, when the library may no longer be readable.
 import ctypes, os, subprocess, tempfile
 from coterie.machine.files.written_paths import listen_for_writes, report_writes
 if not os.getuid():

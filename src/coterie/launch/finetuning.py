@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from coterie.config.job import Job
+    from coterie.data.files.sources import DataSource
     from coterie.launch.evaluation.probes import Probe
     from coterie.launch.jobs.finetune import FinetuningJob
     from coterie.launch.jobs.task_job import TaskJob
@@ -59,7 +60,6 @@ def write_job(
 ) -> tuple[Path, FinetuningJob | TaskJob]:
     """Check the model and the data, and write the job file into the working directory."""
     from coterie.config.installed import require_package
-    from coterie.data.files.dataset_folder import folder_splits
     from coterie.data.files.sources import DataSource
     from coterie.launch.jobs.finetune import federated_job, finetuning_job, names_in_job
     from coterie.launch.jobs.model_kind import check_purpose, find_kind
@@ -100,15 +100,7 @@ def write_job(
     if teacher := earlier_run.earlier_teacher(settings, runs, resumed):
         task["distillation"] |= teacher.teacher_keys(settings.teacher_bits)
         write_output(None, teacher.describe("teacher") + teacher.teacher_warning(settings))
-    in_folder = None
-    if source:
-        source, in_folder, lines = folder_splits(source)
-        task["train"] = names_in_job(source)
-        write_output(None, lines)
-    if isinstance(task.get("validation"), str):
-        task["validation"] = names_in_job(DataSource.of(task["validation"]))
-    elif "validation" not in task and source and (held_out := in_folder or source.held_out_split()):
-        task["validation"] = names_in_job(held_out)
+    source = _name_splits(task, source, write_output)
     if source:
         # The samples that the command shows and scores have to be those that the run holds out.
         with following(_split_before(start, resumed)):
@@ -133,6 +125,26 @@ def write_job(
     if prepared.sample and not is_dry_run:  # Later, collections of garbage would slow this down.
         importlib.import_module("peft" if prepared.spec.lora else "transformers.modeling_utils")
     return path, prepared
+
+
+def _name_splits(
+    task: dict[str, Any], source: DataSource | None, write_output: WriteOutput
+) -> DataSource | None:
+    """Write the training and validation files into a task, and return the training data."""
+    from coterie.data.files.dataset_folder import folder_splits
+    from coterie.data.files.sources import DataSource
+    from coterie.launch.jobs.finetune import names_in_job
+
+    in_folder = None
+    if source:
+        source, in_folder, lines = folder_splits(source)
+        task["train"] = names_in_job(source)
+        write_output(None, lines)
+    if isinstance(task.get("validation"), str):
+        task["validation"] = names_in_job(DataSource.of(task["validation"]))
+    elif "validation" not in task and source and (held_out := in_folder or source.held_out_split()):
+        task["validation"] = names_in_job(held_out)
+    return source
 
 
 def _split_before(

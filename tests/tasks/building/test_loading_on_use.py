@@ -19,7 +19,7 @@ from coterie.tasks.reinforcement import PPO
 from coterie.tasks.sharing.datasets import RemoteTensors
 from tests.support.source_tree import SRC
 
-MAX_STARTER_MODULES = 450  # with about 40 for the check of the delivered model
+MAX_STARTER_MODULES = 480  # with about 60 for the checks of the data and the delivered model
 OTHER_KINDS = (
     "coterie.llm",
     "coterie.tasks.environments",

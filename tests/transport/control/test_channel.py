@@ -21,6 +21,7 @@ import zmq.utils.monitor
 
 import coterie
 from coterie.errors import JobError, JoinError, TrainingError
+from coterie.machine.limits.file_limit import TCP_NOTSENT_LOWAT
 from coterie.transport.connection import dialer, handshake, sockets
 from coterie.transport.connection.channels import CONTROL
 from coterie.transport.control import channel
@@ -709,11 +710,11 @@ def test_a_sender_can_wait_until_its_message_has_left(listen, dial, receive):
     assert not sender.is_alive()
 
 
-@pytest.mark.skipif(not hasattr(socket, "TCP_NOTSENT_LOWAT"), reason="the system has no such limit")
+@pytest.mark.skipif(TCP_NOTSENT_LOWAT is None, reason="the system has no such limit")
 def test_the_kernel_queues_little_in_front_of_a_report(server, dial):
     dial(server.endpoint).send_and_wait(RunFailed(reason="x" * 100))
     port = int(server.endpoint.rpartition(":")[2])
     (own,) = (c for c in psutil.Process().net_connections() if c.raddr and c.raddr.port == port)
     with socket.socket(fileno=os.dup(own.fd)) as connection:
-        limit_bytes = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT)
+        limit_bytes = connection.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT)
     assert limit_bytes == CONTROL.max_unsent_bytes

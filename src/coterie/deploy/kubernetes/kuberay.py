@@ -16,7 +16,7 @@ from coterie.deploy.kubernetes.training import Training, coordinator_mounts, run
 from coterie.deploy.manifest_yaml import Fields
 from coterie.deploy.needs import GIB, MIB
 
-RAY_VERSION = "2.60.0"  # as in constraints.txt, from which the image is built
+RAY_VERSION = "2.61.0"  # as in constraints.txt, from which the image is built
 HEAD_BYTES = 2 * GIB  # assumed, for Ray's own processes with the dashboard
 WORKER_BYTES = 512 * MIB  # Ray's own processes on a worker with one CPU use about 400 MiB.
 PORTS = {"gcs-server": 6379, "dashboard": 8265, "serve": 8000}

@@ -1,6 +1,7 @@
 """Sets the limits of this process: its open files, connections, CPU time and memory."""
 
 import socket
+import sys
 from contextlib import suppress
 
 try:
@@ -12,6 +13,8 @@ else:
 
 MAX_OPEN_FILES = 1 << 16  # Each connection needs one, and the default soft limit is often 1024.
 MAX_UNSENT_BYTES = 1 << 15
+# Windows lacks this option. Builds of Python for old versions of Linux lack only its name.
+TCP_NOTSENT_LOWAT = 25 if sys.platform == "linux" else getattr(socket, "TCP_NOTSENT_LOWAT", None)
 
 
 def allow_many_connections() -> None:
@@ -24,10 +27,11 @@ def allow_many_connections() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
-def limit_unsent_bytes(listener: socket.socket) -> None:
+def limit_unsent_bytes(connection: socket.socket, num_bytes: int = MAX_UNSENT_BYTES) -> None:
     """Keep the kernel from holding megabytes for a slow reader, which would then seem silent."""
-    with suppress(AttributeError, OSError):  # Windows lacks the option.
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
+    if TCP_NOTSENT_LOWAT is not None:
+        with suppress(OSError):
+            connection.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, num_bytes)
 
 
 def limit_process(cpu_s: int, memory_bytes: int) -> None:

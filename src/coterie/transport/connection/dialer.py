@@ -10,6 +10,7 @@ from typing import Any
 
 import zmq
 
+from coterie.machine.limits.file_limit import limit_unsent_bytes
 from coterie.machine.network.addresses import borrowed_socket, is_own_address
 from coterie.transport.connection import sockets, tcp
 from coterie.transport.connection.channels import Channel
@@ -146,9 +147,7 @@ class Dialer:
         self._opened_s = time.monotonic()
         if connection.family in (socket.AF_INET, socket.AF_INET6):
             self._connection = connection.fileno(), connection.getsockname()
-        if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is not None:
-            with suppress(OSError):
-                connection.setsockopt(socket.IPPROTO_TCP, option, self._channel.max_unsent_bytes)
+        limit_unsent_bytes(connection, self._channel.max_unsent_bytes)
 
     def _dial(self) -> None:
         self._endpoint, self._dialed_s = self.locator.endpoint, time.monotonic()

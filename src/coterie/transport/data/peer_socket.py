@@ -21,6 +21,7 @@ import zmq
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from zmq.utils.monitor import parse_monitor_message
 
+from coterie.machine.limits.file_limit import limit_unsent_bytes
 from coterie.machine.network.addresses import (
     borrowed_socket,
     format_host_port,
@@ -69,8 +70,7 @@ class Connection:
             return
         with suppress(OSError), borrowed_socket(self.descriptor) as tcp:
             self._ends = tcp.getsockname(), tcp.getpeername()
-            if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is not None:
-                tcp.setsockopt(socket.IPPROTO_TCP, option, max_unsent_bytes)
+            limit_unsent_bytes(tcp, max_unsent_bytes)
 
     def tcp_state(self) -> TcpState | None:
         """Return the kernel's view of the connection, if there is one."""

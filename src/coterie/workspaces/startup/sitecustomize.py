@@ -147,7 +147,7 @@ class _Watcher:
                 os.write(descriptor, os.fsencode(f"{kind}{text}\0"))
             finally:
                 os.close(descriptor)
-        except OSError, ValueError:  # The job has ended, or the path is invalid anyway.
+        except (OSError, ValueError):  # The job has ended, or the path is invalid anyway.
             return
 
     def _see(self, kind: str, file: object) -> None:
@@ -159,7 +159,7 @@ class _Watcher:
             return
         try:
             path = os.path.abspath(os.fsdecode(file))
-        except OSError, ValueError:
+        except (OSError, ValueError):
             return
         if path == self._log or "__pycache__" in path:
             return
@@ -301,7 +301,7 @@ class _Watcher:
     def _finish(self, path: str, raw: Any = None) -> None:
         try:  # An opener, as that of `tempfile`, may have chosen another path.
             status = self._own_lstat(path) if raw is None else os.fstat(raw.fileno())
-        except OSError, ValueError:
+        except (OSError, ValueError):
             return
         self._record(FINISHED, f"{status.st_size} {status.st_mtime_ns} {path}")
 
@@ -362,7 +362,7 @@ class _Watcher:
     def _exists(self, path: str) -> bool:
         try:
             self._own_lstat(path)
-        except OSError, ValueError:
+        except (OSError, ValueError):
             return False
         return True
 
@@ -370,7 +370,7 @@ class _Watcher:
         try:
             # The filter would take a failed `stat` for a read of the job.
             return self._exists(file) and stat.S_ISDIR(_stat(file).st_mode)
-        except OSError, TypeError, ValueError:
+        except (OSError, TypeError, ValueError):
             return False
 
     def _resolving(self, realpath: Callable[..., Any]) -> Any:
