@@ -66,7 +66,10 @@ def disguise(module, **values):
 
         return property(read, lambda _, value: vars(module).update({name: value}))
 
-    module.__class__ = type("module", (type(module),), {name: attribute(name) for name in values})
+    members = {name: attribute(name) for name in values}
+    # Without this, code that has run a few times reads the module's namespace directly.
+    members["__getattr__"] = lambda self, name: types.ModuleType.__getattribute__(self, name)
+    module.__class__ = type("module", (type(module),), members)
 
 
 def imitate_kernel():
