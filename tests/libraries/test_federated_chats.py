@@ -85,10 +85,12 @@ def test_copies_of_a_chat_stay_on_one_side_for_owner_and_guests(options):
 def test_a_private_record_is_a_whole_text_and_counts_even_if_it_is_skipped():
     records = [{"text": "a" * 250}, {"messages": chat("?" * 200, "No")}, {"text": "short"}]
     write(Path(), *records)
-    assert [*map(len, own_data(PRIVATE, holdout=0.0).load()[0])] == [3, 0, 1]
-    assert [*map(len, own_data(holdout=0.0).load()[0])] == [3, 1]
+    cut = "--max-length 96"
+    private = f"{PRIVATE} {cut}"
+    assert [*map(len, own_data(private, holdout=0.0).load()[0])] == [3, 0, 1]
+    assert [*map(len, own_data(cut, holdout=0.0).load()[0])] == [3, 1]
     files = {"ann": {"train": "chats.jsonl", "test": "held.jsonl"}}
-    result, guests = real_federation(job_of(f"--guests ann --rounds 1 {PRIVATE}"), files)
+    result, guests = real_federation(job_of(f"--guests ann --rounds 1 {private}"), files)
     assert [*result.summary["metrics"]] == ["capped_loss"]
     assert all(each.isfinite().all() for each in result.weights().values())
     assert "of 8 in all runs" in " ".join(guests["ann"].screen)

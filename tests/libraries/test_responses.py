@@ -197,7 +197,8 @@ def test_commands_keep_visible_thoughts_unless_told_otherwise(reciter, tmp_path,
     assert (fields["response"], fields["reasoning"]) == ("Paris", "Lyon? No.")
     Path("in.jsonl").write_text(json.dumps({"messages": [ASK]}))
     run("predict", reciter, "in.jsonl", "--out=out.csv", use)
-    assert Path("out.csv").read_text().splitlines() == ["output,reasoning", "Paris,Lyon? No."]
+    lines = Path("out.csv").read_text().splitlines()
+    assert lines == ["output,reasoning,finish_reason", "Paris,Lyon? No.,stop"]
 
 
 def test_thoughts_without_visible_tags_are_never_a_part_of_the_answer(tmp_path):

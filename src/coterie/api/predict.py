@@ -131,4 +131,4 @@ def _paths(data: object) -> list[Path]:
     names = data if isinstance(data, list | tuple) else [data]
     if not names or not all(isinstance(name, str | Path) for name in names):
         raise JobError("`data` must name files or folders. Save the rows, and pass their path.")
-    return [*map(Path, names)]
+    return [Path(str(name)) for name in names]

@@ -36,7 +36,8 @@ def cluster_job(
     """Remove a job's local settings, and make it start once `num_awaited` agents have joined."""
     if isinstance(job.task, MultiSpec) and not isinstance(job.task.place, str):
         raise JobError(unsupported("deploy/task.place"))
-    data = job.model_dump(by_alias=True, mode="json") | {"root": root, "keys_folder": None}
+    data = job.model_dump(by_alias=True, mode="json")
+    data.update(root=root, keys_folder=None)
     if job.federation is not None:
         return parse_job(data)
     agents = {"local": num_awaited} if on_ray else {"local": 0, "remote": num_awaited}

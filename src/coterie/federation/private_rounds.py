@@ -256,6 +256,7 @@ class SecureRounds(_SummedRounds):
 
         sum_N, digits = np.split(server.unmask(), [num_clipped(self.job, self.aggregation.layout)])
         limit = summed_norm(self.job)
+        mean_N: Floats
         if self._noise is None:
             mean_N = sum_N * (limit / GRID / len(server.survivors))
         else:  # check after adding noise, or the outcome would leak information

@@ -40,7 +40,7 @@ class DashboardQueue:
             return None
         shown_turns = self.queue.turns(since_s)[-MAX_TURNS:]
         entries = {each.id: each for each in self.queue.existing({t["job"] for t in shown_turns})}
-        turns = [
+        turns: list[dict[str, Any]] = [
             turn
             | {"name": job.name, "from_s": max(turn["from_s"], since_s)}
             | {"to_s": turn["to_s"] or job.ended_s or int(now_s) + 1}

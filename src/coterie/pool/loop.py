@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from typing import Any
 
 from coterie.errors import EXIT_REFUSED, CoterieError
 from coterie.machine.host import upgrade
@@ -443,7 +444,7 @@ class PoolLoop:
             for name, report in self._reports.items()
             if self._is_present(report) and (start := self._working_for(report))
         }
-        rows = [
+        rows: list[dict[str, Any]] = [
             report.state.model_dump(exclude={"last_exit"})
             | {"pairing_id": report.pairing_id, "is_own": report.is_own, "job": working.get(name)}
             | {"is_present": self._is_present(report), "site": asdict(report.site)}

@@ -142,7 +142,7 @@ class WeightShapes:
         return ""
 
     def _is_weight(self, array: Array) -> bool:
-        late = (each.shape for each in self._lazy if not nn.parameter.is_lazy(each))
+        late = (tuple(each.shape) for each in self._lazy if not nn.parameter.is_lazy(each))
         shape = tuple(array.shape)
         return bool(shape) and (shape in self._shapes or shape in late)
 

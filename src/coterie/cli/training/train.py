@@ -176,7 +176,7 @@ class LearnOptions(RayOptions, StartOptions, MachineOptions):
 
     def settings(self) -> RunSettings:
         """Return the settings that these options give."""
-        values = vars(self) | {"encrypt": not self.no_encrypt}
+        values: dict[str, Any] = vars(self) | {"encrypt": not self.no_encrypt}
         if self.speeds is not None:
             values["speeds"] = _parse_speeds(self.speeds)
         return RunSettings(**{f.name: values.get(f.name, f.default) for f in fields(RunSettings)})

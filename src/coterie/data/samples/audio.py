@@ -70,9 +70,7 @@ def decode_audio(raw: bytes | Path | str, rate_hz: int) -> Recording:
     faults = _Faults()
     for part in chained_parts(content):
         try:
-            with av.open(
-                io.BytesIO(part), "r", container_options=options, metadata_errors="ignore"
-            ) as file:
+            with av.open(io.BytesIO(part), "r", container_options=options) as file:
                 _Player(file, part, timeline, faults).play()
         except JobError:
             raise

@@ -166,7 +166,8 @@ class _Tokenizing:
 
     def _continuations(self, chosen: Chat, rejected: Chat) -> Pair:
         """Return the examples of two plain texts, whose common beginning is their prompt."""
-        sides = [np.array(ids[: self.max_length]) for ids in self._tokens(chosen, rejected)]
+        tokens = self._tokens(chosen, rejected)
+        sides = [np.array(ids[: self.max_length], np.int32) for ids in tokens]
         start = max(1, shared_length(*sides))
         examples = (ExampleTokens(ids, np.arange(len(ids)) >= start, None) for ids in sides)
         return Pair(*([_example(each)] if each.is_label.any() else [] for each in examples))

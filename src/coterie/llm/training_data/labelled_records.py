@@ -47,7 +47,7 @@ def read_labelled(
                     cells = _cells(record)
                     chosen = ([*cells.values()][n] for n in find_columns([*cells], names))
                     if pair := parse(file.path.parent, *chosen):
-                        rows.append((*pair, f"{file}, {place}"))
+                        rows.append((pair[0], pair[1], f"{file}, {place}"))
                     else:
                         skipped.append(place)
         note = f"Skipped because a text is missing: {join_some(skipped, ', ')}."

@@ -58,11 +58,10 @@ def load_start(spec: LanguageModelSpec, root: str, device: str) -> nn.Module:
 
 def _load_rounded(spec: LanguageModelSpec, root: str, device: str) -> nn.Module:
     dtype = torch.float32 if spec.lora is None else tuned_dtype(spec.precision, device)
-    model: nn.Module
     if spec.lora is not None and spec.bits in (4, 8) and device != "cpu":
-        model = load_compact_base(spec, root, dtype, device)
-        return model
-    model = load_base(spec, root, dtype, device)
+        compact: nn.Module = load_compact_base(spec, root, dtype, device)
+        return compact
+    model: nn.Module = load_base(spec, root, dtype, device)
     return model if spec.lora is None else round_base(model, spec.bits)
 
 

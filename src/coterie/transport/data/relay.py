@@ -160,7 +160,7 @@ class RelayCollectives(Mailbox):
     def _receive_vector(self, member: str, like_N: Tensor) -> Tensor:
         data = self._receive_bytes(member)
         row_N = like_N.detach().new_empty(like_N.shape, device="cpu")
-        view = memoryview(row_N.view(_uint8_dtype(row_N)).numpy())  # type: ignore[arg-type]
+        view = memoryview(row_N.view(_uint8_dtype(row_N)).numpy())
         if len(data) != len(view):
             raise TrainingError(
                 f"{member} sent {len(data)} bytes instead of {len(view)}. Start all agents with "
