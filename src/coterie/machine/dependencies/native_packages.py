@@ -23,7 +23,7 @@ OBSERVED_READERS = {
 def may_read_unseen(module: str) -> bool:
     """Return whether a native module may read a script's files without an audit event.
 
-    >>> [*map(may_read_unseen, ("pyarrow.lib", "torch._C", "_sqlite3"))]
+    >>> [*map(may_read_unseen, ("pyarrow.lib", "numpy.random.mtrand", "_sqlite3"))]
     [True, False, False]
     """
     package = module.partition(".")[0]
