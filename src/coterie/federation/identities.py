@@ -91,5 +91,7 @@ def _hashed(keys: Sequence[Key], first_S: NDArray[Any], party: bytes) -> Samples
     keys_S = hash_all(numbered)
     inputs_S = hash_all(party + key.inputs for key in keys)
     same_S = find_groups(key.inputs for key in keys)
-    is_divided_S = np.isin(same_S, same_S[first_S != first_S[same_S]])
+    differs_S = first_S != first_S[same_S]
+    divided = same_S[differs_S]
+    is_divided_S = np.isin(same_S, divided)
     return Samples(keys_S, np.where(is_divided_S, keys_S[first_S], inputs_S))

@@ -328,7 +328,9 @@ def split_held_out(
         by_class.setdefault(class_indices[number], []).append(number)
     first_N = np.arange(len(order)) if first_N is None else first_N
     classes_N = np.array(class_indices)
-    is_mixed_N = np.isin(first_N, first_N[classes_N != classes_N[first_N]])
+    differs_N = classes_N != classes_N[first_N]
+    mixed = first_N[differs_N]
+    is_mixed_N = np.isin(first_N, mixed)
     is_held_N = np.zeros(len(order), bool)
     for numbers in by_class.values():
         max_size = len(numbers) - min_per_class

@@ -127,8 +127,11 @@ def choose(samples: Samples, fraction: float, record: SplitRecord, min_per_class
 
 def _shares(sizes_K: NDArray[Any], fraction: float, min_per_class: int) -> NDArray[Any]:
     """Round the shares of the classes so that their sum is right. Each class keeps a group."""
-    shares_K = np.diff(np.round(sizes_K.cumsum() * fraction), prepend=0)
-    return np.asarray(np.minimum(np.maximum(shares_K, min_per_class), sizes_K - 1))
+    totals_K = np.round(sizes_K.cumsum() * fraction)
+    shares_K = np.diff(totals_K, prepend=0)
+    wanted_K = np.maximum(shares_K, min_per_class)
+    possible_K: NDArray[Any] = np.minimum(wanted_K, sizes_K - 1)
+    return possible_K
 
 
 def hold_out_latest(samples: Samples, times_S: NDArray[Any], fraction: float, name: str) -> Mask:

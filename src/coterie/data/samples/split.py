@@ -127,7 +127,9 @@ def _stratified(targets_S: NDArray[Any], fraction: float) -> NDArray[np.bool_]:
     if targets_S.dtype.kind == "i":
         order_S = order_S[np.argsort(targets_S[order_S], kind="stable")]
     is_chosen_S = np.empty(len(targets_S), bool)
-    is_chosen_S[order_S] = np.diff(np.floor(np.arange(len(order_S) + 1) * fraction + 0.5)) > 0
+    num_due = np.arange(len(order_S) + 1) * fraction
+    num_chosen = np.floor(num_due + 0.5)
+    is_chosen_S[order_S] = np.diff(num_chosen) > 0
     return is_chosen_S
 
 

@@ -139,9 +139,9 @@ def gpu_training_bytes(shards: Shards, work: Training, mode: StageMode) -> Matri
     in_loss_SS = kept_SS + shards.has_ends * _loss_bytes(shards.size, work, mode)
     passes_SS = np.maximum(in_block_SS + _slice_bytes(shards.size, bits, mode), in_loss_SS)
     # On a GPU, an optimizer computes the temporary values of all parameters at once.
-    return np.asarray(
-        held_SS + np.maximum(passes_SS, (1 + (work.optimizer_values > 1)) * trained_SS)
-    )
+    update_SS = (1 + (work.optimizer_values > 1)) * trained_SS
+    peak_SS = np.maximum(passes_SS, update_SS)
+    return np.asarray(held_SS + peak_SS)
 
 
 def _activation_bytes(shards: Shards, work: Training, mode: StageMode) -> tuple[Matrix, float]:

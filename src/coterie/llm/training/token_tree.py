@@ -68,7 +68,7 @@ def _bands(positions: Sequence[int]) -> Iterator[Band]:
         )
 
 
-def shared_length(first: NDArray[np.int64], second: NDArray[np.int64]) -> int:
+def shared_length(first: NDArray[np.integer], second: NDArray[np.integer]) -> int:
     """Return the number of leading tokens in which two sequences agree."""
     length = min(len(first), len(second))
     return int(np.append(first[:length] != second[:length], True).argmax())

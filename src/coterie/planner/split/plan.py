@@ -411,9 +411,9 @@ def _pipeline_seconds(
     trip_s = sum(stages_s) + transfers_s
     busiest_M = (np.outer(counts_M, stages_s) + idle_s).max(axis=1)
     # With few micro-batches, a stage has only one pass of each to fill its wait with.
-    return np.asarray(
-        np.maximum(busiest_M, trip_s + (counts_M - 1) * max(link_s, max(stages_s) / 2))
-    )
+    filled_M = trip_s + (counts_M - 1) * max(link_s, max(stages_s) / 2)
+    longest_M = np.maximum(busiest_M, filled_M)
+    return np.asarray(longest_M)
 
 
 def _trip_s(row: Sequence[Transfer]) -> float:

@@ -43,7 +43,8 @@ def sample_steps(source: EnvironmentSource, players: games.Players | None = None
             outcome = environments.step(which, act(seen, masks))
             has_ended = outcome.terminated[0] or outcome.truncated[0]
             seen = environments.reset(which) if has_ended else outcome.observations
-            largest = np.maximum(largest, np.maximum(outcome.observations[0], seen[0]))
+            newest = np.maximum(outcome.observations[0], seen[0])
+            largest = np.maximum(largest, newest)
     return Sample(largest, has_masks)
 
 
