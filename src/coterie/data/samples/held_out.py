@@ -114,13 +114,15 @@ def choose(samples: Samples, fraction: float, record: SplitRecord, min_per_class
     places = np.arange(len(free)) - np.repeat(counts_K.cumsum() - counts_K, counts_K)
     shares_K = _shares(np.bincount(classes_G), fraction, min_per_class)
     is_held_G = was_held_G & (fraction >= record.fraction)
-    is_held_G[free[places < shares_K[classes_G[free]]]] = True
+    free_classes = classes_G[free]
+    is_chosen = places < shares_K[free_classes]
+    is_held_G[free[is_chosen]] = True
     if not is_held_G.any() and len(sizes_G) > 1:
         if not len(free):
             raise AllTrained(ALL_TRAINED)
         is_held_G[free[ranks_G[free].argmin()]] = True
     if is_held_G.all() and len(sizes_G):  # All training samples have been removed from the data.
-        is_held_G[free[places >= shares_K[classes_G[free]]]] = False
+        is_held_G[free[~is_chosen]] = False
     is_held_S: Mask = is_held_G[group_S]
     return is_held_S
 
