@@ -42,7 +42,7 @@ class OutdatedFiles:
                 self.problems = self.problems | {name: offer.problem}
 
     def update(self) -> None:
-        """Watch the files of the present offers."""
+        """Watch for reads of each file whose newest version cannot be sent to this machine."""
         self.check()
         files = self._files
         has_reader = files.readers.get(NATIVE_READER) is not None
@@ -63,7 +63,7 @@ class OutdatedFiles:
         self._versions = versions
 
     def remove_placeholders(self, staying: Collection[str] = ()) -> None:
-        """Make room for other files, or tidy up at the end."""
+        """Delete the empty placeholders, except for those named in `staying`."""
         for name, offer in self._files.offered.all().items():
             path = self._files.project / name
             if offer.problem and name not in staying and is_placeholder(path):

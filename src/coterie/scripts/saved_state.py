@@ -168,10 +168,9 @@ def _arrays(value: object, seen: set[int]) -> Iterator[Array]:
 
 
 def _is_series(array: Array) -> bool:
-    is_real = (
-        array.is_floating_point() if isinstance(array, torch.Tensor) else array.dtype.kind == "f"
-    )
-    return is_real and array.ndim == 1
+    if isinstance(array, torch.Tensor):
+        return array.ndim == 1 and array.is_floating_point()
+    return array.ndim == 1 and array.dtype.kind == "f"
 
 
 def _is_generator(array: Array) -> bool:

@@ -39,8 +39,10 @@ def guard_missing_files(location: Location) -> None:
     def audit(event: str, args: tuple[Any, ...]) -> None:
         if event == UNWATCHED_EVENT:
             _is_own_call.set(args[0])
+        elif event == TRIAL_EVENT and args[0]:
+            _trial.set()
         elif event == TRIAL_EVENT:
-            (_trial.set if args[0] else _trial.clear)()
+            _trial.clear()
         elif event == "os.scandir":
             _check(location, args[0] or ".", event)
         elif event == "_winapi.CopyFile2" or (event == "open" and not args[2] & os.O_TRUNC):

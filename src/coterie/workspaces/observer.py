@@ -226,7 +226,7 @@ class Observer:
         return news.model_copy(update=values)
 
     def unfinished_names(self, ended_ns: int | None = None) -> list[str]:
-        """Return `UnfinishedFiles.paths` as of the last report, without logs."""
+        """Name the files that may be half-written, except for logs that were only appended to."""
         with self._lock:
             logs = self._seen[log.APPENDED] - self._seen[log.REPLACED]
         return self._names(self.unfinished.paths(ended_ns) - logs)

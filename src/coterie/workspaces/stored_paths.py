@@ -41,7 +41,7 @@ class Relocation:
         self._pattern = re.compile(b"(?<!%s)(?:%s)" % (NAME_CHARACTER, b"|".join(choices)))
 
     def apply(self, files: Collection[Path], records: StoredRecords) -> list[Path]:
-        """Rewrite the files that have such a path. They keep their times and permissions.
+        """Replace the old paths in these files, which keep their times and permissions.
 
         Returns:
             The files whose checksums or offsets might become wrong. If there are any, no file is

@@ -36,7 +36,7 @@ def read_pickle(path: Path) -> bytes:
 
 
 def rewrite_checkpoint(source: Path, target: Path, replace: Callable[[bytes], bytes]) -> bool:
-    """Copy such a file with other strings, and return whether it was intact."""
+    """Copy a file of `torch.save` with replaced strings, and return whether it was readable."""
     with suppress(*UNREADABLE):
         pickled = replace_strings(read_pickle(source), replace)
         with (

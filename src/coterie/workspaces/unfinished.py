@@ -39,7 +39,7 @@ class UnfinishedFiles:
             self._finished.append(f"{num_bytes} {mtime_ns}")
 
     def look(self) -> None:
-        """Note the files that the lender's children may be writing now."""
+        """Record the files that this process's descendants may have open for writing."""
         now_ns = timestamp_ns()
         seen = {path: at_ns for path, at_ns in self._open_ns.items() if at_ns > now_ns - LAST_NS}
         with suppress(psutil.Error):
@@ -50,7 +50,10 @@ class UnfinishedFiles:
         self._open_ns = seen
 
     def paths(self, ended_ns: int | None = None) -> set[str]:
-        """Return the doubtful files. With `ended_ns`, those of the job's last seconds count too."""
+        """Return the files that may be half-written.
+
+        With `ended_ns`, this includes files that another program changed just before that time.
+        """
         doubtful = {*self._open_ns}
         if ended_ns is not None:
             items = tree.scan(self._workspace).items()

@@ -32,7 +32,7 @@ def may_read_unseen(module: str) -> bool:
 
 
 def has_unseen_readers() -> bool:
-    """Return whether this process has imported such a module."""
+    """Return whether this process has imported native code that may read files unobserved."""
     suffixes = tuple(EXTENSION_SUFFIXES)
     # Lazy modules import something when one of their attributes is looked up.
     modules = [vars(each) for each in [*sys.modules.values()] if type(each) is ModuleType]

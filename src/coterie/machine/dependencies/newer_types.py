@@ -1,4 +1,4 @@
-"""Handles the types that a user's code can contain only under Python 3.15."""
+"""Supports `frozendict` and lazy imports in users' code. Both are new in Python 3.15."""
 
 from __future__ import annotations
 

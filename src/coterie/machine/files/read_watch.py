@@ -62,7 +62,7 @@ class ReadWatch:
         return paths
 
     def open_paths(self) -> set[str]:
-        """Return the files that were only opened before `take_reads`. They may be mapped."""
+        """Return the open files without a read so far, which may be mapped into memory."""
         return {path for number in self._open for path in self._paths.get(number, ())}
 
     def close(self) -> None:

@@ -189,7 +189,7 @@ class OwnCopyGuard:
         self._check(read - self._copied)
 
     def _check(self, paths: Iterable[str]) -> None:
-        """Refuse the machine, unless a rank has replaced the first machine's version since."""
+        """Refuse this machine if one of these files still differs from the first machine's copy."""
         suspects = {path: digest for path in paths if (digest := self._differing.get(path))}
         with unwatched():
             outdated = sorted(map(self._paths.name_of, self._compare(suspects)))
@@ -201,7 +201,7 @@ class OwnCopyGuard:
 
 @contextmanager
 def _turn() -> Iterator[None]:
-    """Let one rank of a machine fill the cache, so that no other reads a file that it watches."""
+    """Let a machine's ranks hash files in turn, since hashing would look like a script's read."""
     with ExitStack() as stack:
         if folder := records_folder():
             with suppress(OSError):
@@ -210,7 +210,7 @@ def _turn() -> Iterator[None]:
 
 
 def _entries(folder: str) -> list[os.DirEntry[str]]:
-    """List a folder without its code, and an environment not at all."""
+    """List a folder without source files and packages. A virtual environment counts as empty."""
     with suppress(OSError), os.scandir(folder) as listing:
         entries = {each.name: each for each in listing if not each.name.endswith(CODE_SUFFIXES)}
         if entries.keys().isdisjoint(ENVIRONMENT_MARKS):

@@ -164,7 +164,7 @@ class SetUpView:
         )
 
     def _glob(self, original: Any, /, *args: Any, **options: Any) -> Iterator[Path]:
-        """Filter the matches, because on Windows, native code looks up a name without wildcards."""
+        """Leave hidden files out of `glob`, which on Windows can bypass the patched listings."""
         return (path for path in original(*args, **options) if not self._is_hidden(path))
 
     def _open(self, original: Any, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:

@@ -37,7 +37,7 @@ def instructions_of(code: CodeType) -> tuple[dis.Instruction, ...]:
 
 @functools.cache
 def loops_of(code: CodeType) -> tuple[Loop, ...]:
-    """Return the loops of a function. A loop precedes those that it contains.
+    """Return the loops of a function, with outer loops before inner ones.
 
     >>> [each.targets for each in loops_of(compile("for i, (x, y) in z: step = i", "", "exec"))]
     [('i', 'x', 'y')]
@@ -80,7 +80,7 @@ def is_in_comprehension(code: CodeType, offset: int) -> bool:
 
 
 def _sources(code: CodeType) -> Mapping[int, list[int]]:
-    """Return for each offset the offsets that can run directly before it."""
+    """Map each instruction's offset to those of its predecessors in the control flow graph."""
     instructions = instructions_of(code)
     sources = defaultdict[int, list[int]](list)
     for each, following in pairwise(instructions):
