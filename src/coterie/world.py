@@ -12,6 +12,7 @@ from coterie.errors import JobError
 DEFAULT_FAILURES_PER_S = 1 / 86_400  # one a day: the prior until failures are counted
 # Until one is measured: agents are never ready at the same moment, and each has to be woken.
 FIRST_SYNC_OVERHEAD_S = 0.004
+ASSUMED_EPOCHS = 10.0  # of a run that a metric may end
 UNLIMITED_BATCH = 1 << 30  # samples: more than any batch
 
 
@@ -154,8 +155,14 @@ class World:
     step_exchange_bytes: int = 0  # of all of them
     share_slack: float = 0.0  # the fraction by which a batch's shortest sample is below average
     num_steps: float = 0.0  # of the whole run on one machine, or 0 if that is unknown
-    can_limit_momentum: bool = False  # whether outer momentum can replace that of the optimizer
+    can_scale_steps: bool = True  # whether the optimizer suits scaled timed rounds
+    max_load: float | None = None  # of such a round, if it has been measured; see `cost.drift`
     has_only_gpus: bool = False  # whether work on the CPU runs beside the steps
+
+    @property
+    def run_steps(self) -> float:
+        """The steps of the whole run on one machine, which may be a guess."""
+        return self.num_steps or ASSUMED_EPOCHS * self.num_train / self.batch
 
     @cached_property
     def min_spare_bytes(self) -> float:

@@ -122,7 +122,7 @@ def test_auto_does_not_upload_the_large_optimizers_of_local_steps(
     harness, monkeypatch, strategy, num_states
 ):
     # The task must be a plain one, but the harness executes only fixed rounds.
-    monkeypatch.setattr("coterie.planner.decide.suits_run", lambda *_: False)
+    monkeypatch.setattr("coterie.coordinator.decisions.replanning.allows_timed", lambda _: False)
     h = inviting(harness, LARGE, allows_timed=True, strategy=strategy, until={"steps": 80})
     h.bytes_per_s[frozenset(h.names)] = 1e7
     join(h, h.names[1], LARGE)

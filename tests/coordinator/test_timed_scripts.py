@@ -33,7 +33,7 @@ def start(harness, barriers, strategy="auto"):
         ({"obstacle": "it skips batches"}, "because it skips batches."),
         ({"is_complete": False}, "the first epoch"),
         ({"is_hand_written": True}, "loss_reduction=mean"),
-        ({"last_step": 500}, "at least 800 steps"),
+        ({"last_step": 100}, "at least 120 steps"),
         ({"interval_steps": (20,)}, "every 20 steps"),
     ],
 )

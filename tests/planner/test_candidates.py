@@ -23,7 +23,9 @@ def world(num: int = 3, slowest: float = 1.0, slow_link: float = 1e9, **fields: 
         for b in names[i + 1 :]
     )
     devices = tuple(Device(name, 0.001, sample_s[name], 512) for name in names)
-    return World(devices, links, **{"batch": 128, "num_train": 100_000, **fields})
+    return World(
+        devices, links, **{"batch": 128, "num_train": 100_000, "allows_timed": False} | fields
+    )
 
 
 def expressions(offered: World) -> str:
@@ -46,7 +48,7 @@ def test_local_steps_double_up_to_an_epoch() -> None:
     ]
     assert [s.steps_per_sync for s in plain if not s.momentum] == [1, 2, 4, 8, 16, 32, 40]
     assert [s.steps_per_sync for s in plain if s.momentum] == [2, 4, 8, 16, 32, 40]
-    in_short_epochs = candidate_strategies(world(num_train=100))
+    in_short_epochs = candidate_strategies(world(num_train=100, allows_timed=True))
     assert {s.steps_per_sync for s in in_short_epochs if not s.is_timed} == {1}
     assert max(s.steps_per_sync for s in in_short_epochs if s.is_timed) == 512
 

@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 from coterie.config.cluster import Cluster, LinkSpec, MachineSpec
 from coterie.errors import JobError
 from coterie.planner import decide as choices
-from coterie.planner.candidates import candidate_strategies, is_replaced_by_timed
+from coterie.planner.candidates import candidate_strategies
 from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, shares_for
-from coterie.planner.cost.timed_rounds import suits_run
+from coterie.planner.cost.timed_rounds import keeps_quality
 from coterie.planner.decide import decide
 from coterie.planner.partition.batch_shares import exact_shares, step_s
 from coterie.planner.reasons import MAX_REFUSED, MAX_REJECTED
@@ -64,26 +64,26 @@ def steps_per_sync(decision: Decision) -> int:
 def assert_shares_make_the_batch(decision: Decision) -> None:
     shares, batch = decision.chosen.shares.values(), decision.world.batch
     if own_batch := parse(decision.chosen.strategy).own_batch:
-        assert max(shares) <= own_batch <= batch < sum(shares)
+        assert max(shares) <= own_batch <= batch < sum(shares) + len(shares)
     else:
         assert sum(shares) == batch
 
 
 def test_members_may_synchronise_once_an_epoch():
     world = replace(mesh(unequal(), 1e8), num_train=128 * 12)
-    assert recipes.local_sgd(8) in candidate_strategies(world)
+    assert recipes.local_sgd(8) in candidate_strategies(with_fixed_rounds(world))
     assert steps_per_sync(choose(with_fixed_rounds(world))) == 12
 
 
 def test_a_fast_network_means_few_local_steps_on_all_devices():
-    decision = choose(mesh(unequal(), 1e10, latency_s=1e-5))
+    decision = choose(with_fixed_rounds(mesh(unequal(), 1e10, latency_s=1e-5)))
     assert steps_per_sync(decision) <= 2
     assert set(decision.chosen.shares) == {"d0", "d1", "d2"}
 
 
 def test_a_slow_network_means_many_local_steps():
     decision = choose(mesh([Device(f"d{i}", 0.002, 0.0005, 512) for i in range(3)], 1e6))
-    assert steps_per_sync(decision) >= 128
+    assert decision.chosen.samples_per_round >= 64 * decision.world.batch
     assert len(decision.chosen.shares) == 3
 
 
@@ -130,7 +130,7 @@ def test_an_unreliable_device_is_left_out_if_rounds_are_long(which):
     devices = unequal()
     devices[which] = replace(devices[which], failures_per_s=1.0)
     assert f"d{which}" not in choose(with_fixed_rounds(mesh(devices, 1e6))).chosen.shares
-    assert f"d{which}" not in choose(mesh(devices, 1e6)).chosen.shares
+    assert f"d{which}" not in choose(mesh(devices, 2e5)).chosen.shares
 
 
 def test_one_device_alone_works():
@@ -152,15 +152,13 @@ worlds = st.builds(
 
 
 def considered(world: World) -> list[Strategy]:
-    """Timed rounds count only if they suit the run, and then they replace fixed local steps."""
+    """Scaled timed rounds count only if they keep the quality."""
 
     def suits(strategy: Strategy) -> bool:
         cohort = cohort_of(world, shares_for(world, MIDDLE, strategy))
-        return suits_run(profile_of(strategy, MIDDLE), cohort)
+        return keeps_quality(profile_of(strategy, MIDDLE), cohort)
 
-    offered = candidate_strategies(world)
-    timed = [s for s in offered if s.is_timed and suits(s)]
-    return timed + [s for s in offered if not (s.is_timed or (timed and is_replaced_by_timed(s)))]
+    return [each for each in candidate_strategies(world) if not each.is_scaled or suits(each)]
 
 
 @given(worlds)
@@ -379,7 +377,7 @@ def with_groups(
 
 
 def test_fast_link_groups_are_used_and_explained():
-    decision = choose(with_groups(between=1e6))
+    decision = choose(with_fixed_rounds(with_groups(between=1e6)))
     assert parse(decision.chosen.strategy).worker_grouping == Islands(
         (("a1", "a2"), ("b1", "b2"), ("c1", "c2"))
     )

@@ -5,9 +5,9 @@ from itertools import combinations
 
 import pytest
 
-from coterie.planner.candidates import is_replaced_by_timed
+from coterie.planner.cost.drift import MIN_ROUNDS, load_of
 from coterie.planner.cost.goodput import shares_for
-from coterie.planner.cost.timed_rounds import MIN_ROUNDS, with_run_length
+from coterie.planner.cost.run_length import with_run_length
 from coterie.planner.decide import decide
 from coterie.planner.exact import decide_exactly, is_exact
 from coterie.sync.codecs import ChunkTopK, TopK
@@ -37,13 +37,31 @@ def strategies(decision):
 def test_a_long_run_on_gpus_gets_timed_rounds_and_full_batches():
     decision = choose(world())
     strategy = parse(decision.chosen.strategy)
-    assert strategy.is_timed
-    assert strategy.momentum
+    assert strategy.is_scaled
+    assert not strategy.momentum
     assert decision.chosen.shares == {each.name: BATCH for each in GPUS}
     assert decision.chosen.goodput_per_s > 2 * GPUS[0].samples_per_s(BATCH)
-    assert "add up to more than the job's 128" in " ".join(decision.reasons)
-    groups = [option for option in decision.rejected if len(option.shares) > 1]
-    assert not any(is_replaced_by_timed(parse(option.strategy)) for option in groups)
+    assert "add up to 4 times the job's 128" in " ".join(decision.reasons)
+    assert all(each.is_scaled for each in strategies(decision) if each.has_local_steps)
+
+
+@pytest.mark.parametrize("job_steps", [3, 6, 12, 50])
+def test_no_plan_exceeds_the_measured_load(job_steps):
+    max_load = load_of(len(GPUS), job_steps)
+    decision = choose(world(max_load=max_load))
+    for option in (decision.chosen, *decision.rejected):
+        if parse(option.strategy).has_local_steps:
+            assert load_of(len(option.shares), option.samples_per_round / BATCH) <= max_load + 1e-9
+    assert f"drift limits a round of local steps on 4 agents to {job_steps * BATCH:,}" in " ".join(
+        decision.reasons
+    )
+
+
+@pytest.mark.parametrize("fields", [{"max_load": 1.0}, {"can_scale_steps": False}])
+def test_local_steps_that_may_cost_quality_are_not_offered_even_on_slow_links(fields):
+    slow = tuple(replace(link, bytes_per_s=1e6) for link in world().links)
+    decision = choose(world(**fields).with_links(slow))
+    assert not any(each.has_local_steps for each in strategies(decision))
 
 
 def test_a_short_run_gets_neither():

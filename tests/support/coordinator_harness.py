@@ -141,6 +141,7 @@ class CoordinatorHarness:
             num_train=self.num_train,
             needs_closure=needs_closure,
             fixed_rounds="" if self.allows_timed else "hooks",
+            can_scale_steps=True,
             batch=BATCH if self.run.job.script else None,
         )
 

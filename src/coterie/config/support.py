@@ -841,6 +841,12 @@ _OPTIMIZERS = (
             "Their later steps cannot correct a result that arrives late.",
             _FIXED_ROUNDS,
         ),
+        Restriction(
+            "optimizer",
+            "`scaled=True` with optimizers other than SGD, Adam and AdamW",
+            "Scaled steps are only known to keep the quality of these.",
+            "Remove `scaled=True`.",
+        ),
     )
     + _group(
         "falling-rate",

@@ -60,6 +60,7 @@ def _migrate_decision(event: Event) -> None:
     if isinstance(world, dict) and "devices" in world:
         for name in LATER_WORLD_FIELDS:
             world.setdefault(name, [])
+        world.pop("can_limit_momentum", None)
         for estimate in _list_in(world, "learned"):
             _rename_in(estimate, "kind")
 

@@ -1,10 +1,11 @@
 """Lists the strategies and sets of agents to consider, few enough to predict every combination.
 
-Strategies that cannot win are left out: DyLU for similar speeds, fast-link groups if there are
-none, and gossip for few agents. PowerSGD, sign compression and single asynchronous updates are
-never offered, because they made less progress than local steps. If some agents cannot reach each
-other or latencies are high, the strategies are also offered with a server, together with Decoupled
-DiLoCo.
+A job that can use timed rounds gets only all-reduce and scaled timed rounds, whose cost in quality
+the run measures. Other jobs get fixed rounds of local steps instead, apart from those that cannot
+win: DyLU for similar speeds, fast-link groups if there are none, and gossip for few agents.
+PowerSGD, sign compression, 4-bit gradients and single asynchronous updates are never offered,
+because they cost too much progress. If some agents cannot reach each other or latencies are high,
+the strategies are also offered with a server, together with Decoupled DiLoCo.
 """
 
 from __future__ import annotations
@@ -16,9 +17,8 @@ from functools import lru_cache
 from itertools import islice, product
 
 from coterie.leases import MIN_MEMBER_SAMPLES
+from coterie.planner.cost.drift import MIN_ROUND_STEPS
 from coterie.planner.cost.goodput import solo_samples_per_s
-from coterie.planner.cost.local_progress import outer_gain, outer_step
-from coterie.planner.cost.timed_rounds import max_total_batch
 from coterie.planner.partition.fast_link_groups import Groups, find_fast_link_groups, probe_time_s
 from coterie.sync import recipes
 from coterie.sync.codecs import ChunkTopK, ErrorFeedback, Int4, Int8
@@ -35,8 +35,8 @@ MIN_STREAMING_STEPS = 16
 UNEQUAL_SPEED_RATIO = 2.0  # DyLU is offered above this ratio of fastest to slowest
 MIN_SERVER_GAIN_S = 0.1  # per synchronisation
 MIN_GOSSIP_MEMBERS = 16  # from here on, gossip is much cheaper than an all-reduce
-TIMED_STEP_COUNTS = (512, 256, 128, 64, 32, 16, 8)
-SHORTEST_TIMED_STEPS = 3  # if the optimizer's momentum can be limited
+TIMED_STEP_COUNTS = (MIN_ROUND_STEPS, 4, 8, 16, 32, 64, 128, 256, 512)
+BATCH_EIGHTHS = (1, 1.5, 2, 3, 4, 6, 8)  # of the job's batch, for the fastest agent
 NUM_FRAGMENTS = 4
 CODECS = (ErrorFeedback(Int8()), ErrorFeedback(Int4()))
 SPARSE_CODEC = ErrorFeedback(ChunkTopK())
@@ -55,7 +55,7 @@ def candidate_strategies(world: World, needs_local_steps: bool = False) -> tuple
     Fixed rounds last at most an epoch. With `needs_local_steps`, only strategies in which
     each agent's optimizer steps on its own gradients are listed, even if an epoch is a single step.
 
-    >>> strategies = candidate_strategies(World((), (), batch=64, num_train=160))
+    >>> strategies = candidate_strategies(World((), (), 64, 160, allows_timed=False))
     >>> sorted({strategy.steps_per_sync for strategy in strategies})
     [1, 2, 3]
     >>> candidate_strategies(World((), (), batch=64, num_train=64), needs_local_steps=True)[0]
@@ -65,7 +65,12 @@ def candidate_strategies(world: World, needs_local_steps: bool = False) -> tuple
     if needs_local_steps:
         strategies = _strategies_for(world, step_counts or (1,))
         return tuple(filter(steps_on_own_gradients, strategies))
-    return _strategies_for(world, step_counts)
+    # Timed rounds need agents that can reach each other.
+    has_fixed_local_steps = bool(world.cut_off) or not world.allows_timed
+    fixed = _strategies_for(world, step_counts if has_fixed_local_steps else ())
+    if world.allows_timed and world.can_scale_steps and len(world.devices) > 1:
+        return fixed + _timed_strategies(_own_batches(world))
+    return fixed
 
 
 def steps_on_own_gradients(strategy: Strategy) -> bool:
@@ -80,48 +85,30 @@ def has_equal_steps(strategy: Strategy) -> bool:
 
 
 def _strategies_for(world: World, step_counts: tuple[int, ...]) -> tuple[Strategy, ...]:
-    fixed = _all_strategies(
+    return _all_strategies(
         step_counts,
         _has_unequal_speeds(world),
         is_large=len(world.devices) >= MIN_GOSSIP_MEMBERS,
         groups=find_fast_link_groups(world),
         needs_server=bool(world.cut_off) or _server_saves_time(world),
     )
-    if world.allows_timed and len(world.devices) > 1:
-        return fixed + _timed_strategies(_own_batches(world), world.can_limit_momentum)
-    return fixed
 
 
 def _own_batches(world: World) -> tuple[int, ...]:
-    """Return some fractions of the job's batch, and the largest size that all agents can have."""
-    for_all = int(min(world.batch, max_total_batch(world) / len(world.devices)))
-    sizes = {world.batch // 4, 3 * world.batch // 4, world.batch, for_all}
-    return tuple(size for size in sorted(sizes) if size >= MIN_MEMBER_SAMPLES)
+    """Return the batch sizes of the fastest agent, from an equal share up to the job's batch."""
+    sizes = {world.batch * eighths // 8 for eighths in BATCH_EIGHTHS}
+    sizes |= {world.batch // len(world.devices)}
+    smallest = min(MIN_MEMBER_SAMPLES, world.batch)
+    return tuple(sorted({max(smallest, int(size)) for size in sizes}))
 
 
 @lru_cache(maxsize=16)
-def _timed_strategies(own_batches: tuple[int, ...], limits_momentum: bool) -> tuple[Strategy, ...]:
-    """List timed rounds, longest first: an exchange may stretch short ones to the same length."""
-    packs: list[tuple[Transform, ...]] = [(), *((codec,) for codec in CODECS), (SPARSE_CODEC,)]
-    strategies = []
-    for num_steps, pack in product((*TIMED_STEP_COUNTS, SHORTEST_TIMED_STEPS), packs):
-        if num_steps > SHORTEST_TIMED_STEPS:
-            strategies.append(chain(Timed(num_steps), *pack, Reduce(), LOW_MOMENTUM))
-        elif not limits_momentum:
-            continue
-        if SPARSE_CODEC in pack:  # Its values arrive many rounds late, so high momentum diverges.
-            continue
-        # The coordinator uses at most this momentum.
-        outer = outer_step(outer_gain(math.inf, num_steps, math.inf, limits_momentum))
-        for own_batch in own_batches:
-            strategies.append(chain(Timed(num_steps, batch=own_batch), *pack, Reduce(), outer))
-    return tuple(strategies)
-
-
-def is_replaced_by_timed(strategy: Strategy) -> bool:
-    """Return whether a long run uses a strategy only if timed rounds are not possible."""
-    is_fixed = steps_on_own_gradients(strategy) and not strategy.is_timed
-    return is_fixed and isinstance(strategy.exchange, Reduce)
+def _timed_strategies(own_batches: tuple[int, ...]) -> tuple[Strategy, ...]:
+    packs: list[tuple[Transform, ...]] = [(), *((codec,) for codec in CODECS)]
+    return tuple(
+        chain(Timed(num_steps, batch=own_batch, scaled=True), *pack, Reduce(), Outer(1.0))
+        for num_steps, pack, own_batch in product(TIMED_STEP_COUNTS, packs, own_batches)
+    )
 
 
 @lru_cache(maxsize=64)  # estimates change all the time, these arguments rarely
@@ -168,7 +155,6 @@ def _peer_to_peer_strategies(
     yield recipes.all_reduce()
     yield recipes.all_reduce_fp16()
     yield recipes.all_reduce_int8()
-    yield chain(CODECS[1], Reduce())
     for num_steps in step_counts:
         yield recipes.local_sgd(num_steps)
         yield chain(Every(num_steps), Reduce(), LOW_MOMENTUM)

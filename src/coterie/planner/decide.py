@@ -14,13 +14,12 @@ from coterie.errors import JobError
 from coterie.planner.candidates import (
     MAX_ONE_BY_ONE,
     candidate_strategies,
-    is_replaced_by_timed,
     member_sets,
 )
 from coterie.planner.cost.communication import Cohort, StrategyProfile, cohort_of, profile_of
 from coterie.planner.cost.goodput import are_shares_even, predict_for_cohort, shares_for, world_for
 from coterie.planner.cost.memory import displaced_bytes, with_strategy_memory
-from coterie.planner.cost.timed_rounds import is_long_run, suits_run
+from coterie.planner.cost.timed_rounds import keeps_quality
 from coterie.planner.listing import format_names
 from coterie.planner.partition.batch_shares import batch_capacity, check_capacity, check_devices
 from coterie.planner.partition.pipelines import fits_in_memory, pipeline_candidates
@@ -93,6 +92,7 @@ def decide(
         ]
     if not priced:  # neither whole models nor pipeline stages hold the batch
         check_capacity(world.batch, world.devices)
+        raise JobError("None of these strategies keeps the model's quality. Use 'auto'.")
     feasible = [each for each in priced if not each.option.refused]
     if not feasible:
         best = highest_goodput(priced)
@@ -214,16 +214,10 @@ def _price_all(
             cohort = replace(cohort, known_links=whole.links)
         return cohort, refusal
 
-    timed = []
-    for each in (profile for profile in profiles if profile.strategy.is_timed):
-        cohort, refusal = cohort_for(each)
-        if len(profiles) == 1 or suits_run(each, cohort):
-            timed.append(_price_cohort(each, cohort, refusal))
-    has_timed = is_long_run(world) and any(not each.option.refused for each in timed)
     for each in profiles:
-        if not (each.strategy.is_timed or (has_timed and is_replaced_by_timed(each.strategy))):
-            yield _price_cohort(each, *cohort_for(each))
-    yield from timed
+        cohort, refusal = cohort_for(each)
+        if len(profiles) == 1 or not each.strategy.is_scaled or keeps_quality(each, cohort):
+            yield _price_cohort(each, cohort, refusal)
 
 
 def _unconstrained_cohort(world: World, profile: StrategyProfile) -> Cohort:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 from coterie.errors import JobError
 from coterie.planner.candidates import candidate_strategies
-from coterie.planner.cost.local_progress import loss_gap
 from coterie.planner.decide import AS_REQUESTED, decide
 from coterie.sync.exchange import Reduce
 from coterie.sync.groups import Pipeline
@@ -18,8 +18,14 @@ from coterie.world import Decision, World
 
 PLAIN_MEANS = (Reduce(), Reduce(transport="server"))
 MAX_SILENT_GAP = 0.02  # of the held-out loss
+GAP_FACTORS = 0.04, 0.11  # of a fine-tuning, and of two classifiers
 MIN_SCRIPT_GAIN = 0.5  # relative goodput for which `auto` changes how a script optimises
 MIN_SCRIPT_SAVING_S = 5.0  # that this must also save, because a short wait is not worth a result
+SCALED_NOTICE = (
+    "`auto` takes local steps with a scaled learning rate, and enlarges the batch while the "
+    "measured drift shows no loss of quality. The result approximates training on one machine "
+    "(--exact prevents this)."
+)
 
 
 def is_exact(strategy: Strategy) -> bool:
@@ -86,6 +92,8 @@ def approximation_notice(strategy: Strategy, num_members: int) -> str:
     num_per_replica = strategy.min_members if isinstance(strategy.worker_grouping, Pipeline) else 1
     if is_exact(strategy) or (only_averages and num_members < 2 * num_per_replica):
         return ""
+    if strategy.is_scaled:
+        return SCALED_NOTICE
     causes = ["local steps"] * strategy.has_local_steps + ["compression"] * bool(strategy.codec)
     return (
         f"`auto` uses {' and '.join(causes)} to save time, so the result only approximates "
@@ -101,7 +109,8 @@ def quality_notice(efficiency: float) -> str:
     >>> quality_notice(0.9)
     ''
     """
-    low, high = loss_gap(efficiency)
+    extra_epochs = 1 / efficiency - 1
+    low, high = (factor * math.log1p(extra_epochs / efficiency**0.75) for factor in GAP_FACTORS)
     if (low + high) / 2 <= MAX_SILENT_GAP:
         return ""
     return (

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, KeysView, Sequence
 from dataclasses import dataclass, replace
 
 from coterie.planner.cost.communication import StrategyProfile
+from coterie.planner.cost.drift import is_drift_binding, max_job_steps
 from coterie.planner.cost.goodput import ideal_samples_per_s, world_for
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
@@ -36,6 +37,7 @@ def reasons(
     if len(chosen.members) > 1 and (strategy.has_local_steps or strategy.pack is not None):
         yield from _compare_every_step(feasible, chosen)
     yield _explain_shares(world, chosen)
+    yield from _explain_drift(world)
     yield from _explain_data(world, chosen)
     yield from _explain_errors(world, chosen)
     yield from _explain_server(world, chosen)
@@ -60,6 +62,20 @@ def _describe_choice(world: World, chosen: PricedStrategy, lead: str) -> str:
         f"{option.throughput_per_s / ideal:.0%} of the {ideal:{form}} that all agents would reach "
         f"without communication.{spends}"
     )
+
+
+def _explain_drift(world: World) -> Iterator[str]:
+    num_agents = len(world.devices)
+    if num_agents < 2 or not world.allows_timed:
+        return
+    if not world.can_scale_steps:
+        yield "Local steps are not used, because they keep the quality only with SGD and Adam."
+    elif is_drift_binding(world):
+        num_samples = max_job_steps(world, num_agents) * world.batch
+        yield (
+            "To keep the quality, the measured drift limits a round of local steps on "
+            f"{num_agents} agents to {num_samples:,.0f} samples."
+        )
 
 
 def _explain_data(world: World, chosen: PricedStrategy) -> Iterator[str]:
@@ -124,14 +140,11 @@ def _explain_shares(world: World, chosen: PricedStrategy) -> str:
         return f"{next(iter(shares))} trains alone, and communicates only with the server."
     if len(devices) == 1:
         return f"{next(iter(shares))} trains alone, so there is no communication."
-    if chosen.profile.strategy.own_batch and sum(shares.values()) > world.batch:
-        text = (
-            f"The batch sizes ({listed}) add up to more than the job's {world.batch}, because "
-            "larger batches keep the devices busier."
+    if chosen.profile.strategy.is_scaled:
+        return (
+            f"The batch sizes ({listed}) add up to {sum(shares.values()) / world.batch:.2g} times "
+            f"the job's {world.batch}, and the learning rate is scaled to match."
         )
-        if world.can_limit_momentum:
-            text += " Outer momentum replaces most of the optimizer's own."
-        return text
     if chosen.profile.strategy.is_timed:
         return f"With these batch sizes ({listed}), each agent takes steps at its own pace."
     if chosen.profile.has_dynamic_steps:
@@ -287,8 +300,6 @@ def rejected_options(
     others = _best_of_each_kind(
         each for each in feasible if each.profile.kind != chosen.profile.kind
     )
-    if chosen.profile.strategy.is_timed:  # The replaced kinds remain only on a single device.
-        others = [each for each in others if len(each.members) > 1]
     refused = _best_of_each_kind(each for each in priced if each.option.refused)[:MAX_REFUSED]
     relevant = (each.option for each in (*_neighbours(feasible, chosen), *others))
     unique = {(option.strategy, tuple(option.shares)): option for option in relevant}

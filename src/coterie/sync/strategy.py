@@ -118,6 +118,11 @@ class Strategy:
         return isinstance(self.local_steps, Timed)
 
     @property
+    def is_scaled(self) -> bool:
+        """Whether timed rounds scale their local steps, and measure the agents' drift."""
+        return isinstance(self.local_steps, Timed) and self.local_steps.scaled
+
+    @property
     def own_batch(self) -> int:
         """The fastest agent's batch size, or 0 if the agents divide the job's batch."""
         return self.local_steps.batch if isinstance(self.local_steps, Timed) else 0

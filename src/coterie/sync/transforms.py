@@ -275,6 +275,9 @@ class Timed(Every):
             for that many steps, or as long as the previous exchange if that is longer.
         batch: The batch size of the fastest agent. Slower agents get smaller batches. With 0, the
             agents divide the job's batch.
+        scaled: Whether to scale the steps of SGD or Adam, so that the agents' mean learns as much
+            from each sample as one machine. The agents then measure how far they drift apart, and
+            the rounds are shortened if that would cost quality.
 
     Raises:
         StrategyError: If an argument is out of range, or another argument of `Every` is given.
@@ -284,6 +287,7 @@ class Timed(Every):
     """
 
     batch: int = field(default=0, kw_only=True)
+    scaled: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()

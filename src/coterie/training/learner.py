@@ -59,7 +59,6 @@ from coterie.tasks.unstored_weights import check_resumed, summarize_unstored
 from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
-from coterie.training.local_momentum import MomentumLimit
 from coterie.training.loss_scale import LossScale
 from coterie.training.optimizer_settings import SETTINGS_KEY, describe_settings, keeping_changes
 from coterie.training.optimizer_state import (
@@ -84,6 +83,7 @@ from coterie.training.sample_order import (
 from coterie.training.serialization import check_weights, copy_to_cpu
 from coterie.training.shared_frozen import SharedFrozen, is_shareable, share_frozen
 from coterie.training.sketches import describe_platform
+from coterie.training.step_scaling import StepScale, can_scale_steps, scaled_step
 from coterie.training.user_loop import CountRound, UserLoop
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import SimulatorUse, TaskReady
@@ -174,7 +174,7 @@ class ModelLearner:
         self.batch_parts = BatchParts(setup.task, self.model)
         self.batch_weight: float | None = None  # the last loss's divisor, if it is not samples
         self.stated_weight: float | None = None  # the sum of these since it was last reset
-        self.momentum_limit = MomentumLimit(allows_sgd=own_loop is None)
+        self.observe_gradient: Callable[[], None] | None = None  # in each local step
         self._loss_scale = LossScale()
         self._stages: dict[tuple[str, ...], tuple[Stage, ...]] = {}
 
@@ -235,7 +235,7 @@ class ModelLearner:
             num_train=self.sample_order.num_train,
             needs_closure=self.needs_closure,
             rates_fall=getattr(self.optimizer, "rates_fall", False),
-            can_limit_momentum=self.momentum_limit.is_possible(self.optimizer),
+            can_scale_steps=can_scale_steps(self.optimizer),
             schedule_follows=followed_by(self.scheduler),
             order_digest=self.order_digest,
             batch=self.setup.user_loop.batch_size if self.setup.user_loop else None,
@@ -372,7 +372,7 @@ class ModelLearner:
         global_params_N: Tensor | None = None,
         gradient_scales: Mapping[str, float] | None = None,
         is_counted: bool = True,
-        max_momentum: float = 1.0,
+        scale: StepScale | None = None,
     ) -> float:
         """Take one optimizer step on some samples, and return the loss before it.
 
@@ -386,13 +386,13 @@ class ModelLearner:
             global_params_N: The parameters towards which that term pulls, or None for no term.
             gradient_scales: Factors for the gradients of the named parameters.
             is_counted: If False, the caller is responsible for calling `count_step`.
-            max_momentum: See `MomentumLimit`.
+            scale: The factors of a step in scaled timed rounds.
 
         Raises:
             NonFiniteError: If the loss is NaN or infinite. The step is then not counted.
         """
         batches = self._batches(indices)
-        losses = self.train_on(batches, proximal_mu, global_params_N, gradient_scales, max_momentum)
+        losses = self.train_on(batches, proximal_mu, global_params_N, gradient_scales, scale)
         self._add_stated_weight()
         if is_counted:
             self.count_step()
@@ -404,7 +404,7 @@ class ModelLearner:
         proximal_mu: float = 0.0,
         global_params_N: Tensor | None = None,
         gradient_scales: Mapping[str, float] | None = None,
-        max_momentum: float = 1.0,
+        scale: StepScale | None = None,
     ) -> list[float]:
         """Step the optimizer on each batch without counting that, and return the losses."""
         losses: list[float] = []
@@ -416,12 +416,14 @@ class ModelLearner:
             except NoLoss:
                 losses.append(0.0)
             self.keras_parts.restore_penalties(self.trained.scale_gradients(gradient_scales or {}))
+            if self.observe_gradient is not None:
+                self.observe_gradient()
+            if scale is not None:  # A script saves and steps its scheduler before this point.
+                updating.enter_context(scaled_step(self.optimizer, scale))
             self._finish_gradient()
             if global_params_N is not None:
                 self.trained.add_proximal_gradient(proximal_mu, global_params_N)
             self.is_updating = True
-            # A script steps its scheduler and saves while the gradient is requested.
-            updating.enter_context(self.momentum_limit.applied(self.optimizer, max_momentum))
             return losses[-1]
 
         with self.random_state:

@@ -124,7 +124,7 @@ def test_a_gain_that_rests_on_an_unmeasured_long_synchronisation_does_not_start_
 
 
 def test_one_device_alone_is_not_chosen_where_others_help_a_lot():
-    decision = decide(world(1e9), LAYOUT, 1, "first plan")
+    decision = decide(world(1e10), LAYOUT, 1, "first plan")
     chosen = refine_first_decision(decision, LAYOUT).chosen
     assert chosen.shares.keys() == {"d0", "d1", "d2"}
     assert "Timed" in decision.chosen.strategy

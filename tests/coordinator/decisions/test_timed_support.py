@@ -39,8 +39,14 @@ def test_some_jobs_never_get_timed_rounds(harness, settings):
     assert sum(planning.plan.shares.values()) == BATCH
 
 
-def test_a_higher_loss_is_announced_once(harness):
-    h = first_plan(harness, until={"epochs": 150})
+def test_a_higher_loss_of_fixed_rounds_is_announced_once(harness):
+    h = harness(strategy="auto", until={"epochs": 150})
+    h.num_train = 3_200
+    h.bytes_per_s |= {frozenset(pair): 30.0 for pair in ("ab", "ac", "bc")}
+    for name in h.names:
+        h.send_hello(name)
+        h.send(name, h.task_ready())
+    h.run_until(lambda: h.run.planning.plan)
     decide_plan(h.run, "measured speeds changed")
     h.wait(0.25)
     assert len(h.events_of("decision")) == 2

@@ -20,7 +20,6 @@ from coterie.coordinator.rounds import fill_queues, receive_files
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import JobError, StrategyError
 from coterie.leases import count_positions
-from coterie.planner.cost.local_progress import PEAK_FACTOR, outer_step
 from coterie.planner.deterministic import check_deterministic
 from coterie.planner.exact import check_exact
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
@@ -35,7 +34,6 @@ from coterie.world import Device, Link
 from tests.support.refusals import refusal
 from tests.support.simulate import simulate
 from tests.support.timed_rounds import (
-    BATCH,
     NUM_TRAIN,
     TIMED,
     Counter,
@@ -281,20 +279,6 @@ def test_auto_takes_local_steps_in_timed_rounds(given, is_chosen):
     assert audit(result.events).is_exact
 
 
-def test_auto_raises_its_outer_momentum_and_ends_with_a_plain_average(monkeypatch):
-    monkeypatch.setattr("coterie.planner.cost.timed_rounds.MIN_LOCAL_STEPS", 50)
-    links = world("ab", 0.02)
-    gpus = replace(links, devices=tuple(Device(name, 0.1, 0.001) for name in "ab"))
-    result = simulate(timed_job(strategy="auto", until={"epochs": 8}), counting(), gpus)
-    assert result.summary["shares"] == {"a": BATCH, "b": BATCH}
-    momenta = [parse(event["strategy"]).momentum for event in of_kind(result, "block")]
-    assert (
-        momenta[-1] == 0 < momenta[0] < 0.4 < max(momenta) <= outer_step(2 * PEAK_FACTOR).momentum
-    )
-    assert len({each.digest() for each in final_workers(result)}) == 1
-    assert "held-out loss" in of_kind(result, "note")[0]["text"]
-
-
 def test_an_agent_with_an_empty_queue_continues_during_an_exchange(step_times, monkeypatch):
     num_wanted = fill_queues._num_wanted
 
@@ -309,8 +293,7 @@ def test_an_agent_with_an_empty_queue_continues_during_an_exchange(step_times, m
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_auto_changes_between_fixed_and_timed_rounds_despite_faults(monkeypatch, seed):
-    monkeypatch.setattr("coterie.planner.cost.timed_rounds.MIN_LOCAL_STEPS", 50)
+def test_auto_changes_between_fixed_and_timed_rounds_despite_faults(seed):
     faults = [replace(f, at_s=f.at_s + 5) for f in random_faults(seed) if f.kind != "slow"]
     given = timed_job(strategy="auto", until={"epochs": 5})
     gpus = replace(world(), devices=tuple(Device(name, 0.15, 0.005) for name in "abc"))
@@ -525,48 +508,6 @@ def test_large_integers_in_buffers_stay_exact():
     result = simulate(timed_job(until={"epochs": 1}), setup, world())
     saved = Snapshot.from_files(result.checkpoints[-1].files, "a").weights
     assert saved["hashes"].tolist() == hashes
-
-
-@pytest.mark.parametrize("strategy", ["auto", "chain(Timed(3, batch=12), Reduce(), Outer(1.0))"])
-def test_only_auto_lowers_the_momentum_of_adam_and_only_during_its_steps(strategy, monkeypatch):
-    monkeypatch.setattr("coterie.planner.cost.timed_rounds.MIN_LOCAL_STEPS", 50)
-    used, seen = [], []
-
-    def adam(parameters):
-        optimizer = torch.optim.AdamW(parameters, betas=(0.8, 0.99))
-        optimizer.register_step_post_hook(lambda o, *_: used.append(o.param_groups[0]["betas"]))
-        parameters[0].register_hook(lambda _: seen.append(optimizer.param_groups[0]["betas"]))
-        return optimizer
-
-    gpus = replace(world("ab", 0.02), devices=tuple(Device(name, 0.5, 0.001) for name in "ab"))
-    result = simulate(timed_job(strategy=strategy), replace(counting(), optimizer=adam), gpus)
-    assert set(used[-100:]) == {(0.34 if strategy == "auto" else 0.8, 0.99)}
-    seen += [each.learner.optimizer.param_groups[0]["betas"] for each in final_workers(result)]
-    assert set(seen) == {(0.8, 0.99)}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("sharpness", "is_stable"), [(3.0, False), (0.05, True)])
-def test_sgd_gets_larger_batches_only_while_its_steps_are_stable(sharpness, is_stable, monkeypatch):
-    """On one machine, SGD is stable if its learning rate times the curvature is below 3.8."""
-    monkeypatch.setattr("coterie.planner.cost.timed_rounds.MIN_LOCAL_STEPS", 50)
-    monkeypatch.setattr("coterie.coordinator.decisions.replanning.REPLAN_INTERVAL_S", 60.0)
-    generator = torch.Generator().manual_seed(0)
-    inputs = 0.15 * torch.randn(NUM_TRAIN, 12, generator=generator)
-    inputs[:, 0] = (5 * sharpness) ** 0.5 * inputs[:, 0].sign()
-    targets = inputs.sum(1, keepdim=True) + 0.1 * torch.randn(NUM_TRAIN, 1, generator=generator)
-    pairs = TensorDataset(inputs, targets)
-    model = partial(nn.Linear, 12, 1, bias=False)
-    task = Supervised("line", model, pairs, pairs, nn.functional.mse_loss)
-    setup = LearnerSetup(task, partial(torch.optim.SGD, lr=0.1, momentum=0.9))
-    gpus = replace(world("abcd", 0.02), devices=tuple(Device(name, 0.5, 0.001) for name in "abcd"))
-    result = simulate(timed_job(strategy="auto", until={"epochs": 10}, score_every=10), setup, gpus)
-    batches = [sum(each["chosen"]["shares"].values()) for each in of_kind(result, "decision")]
-    assert batches[0] == 4 * BATCH
-    assert batches[-1] == (4 * BATCH if is_stable else BATCH)
-    assert is_stable or of_kind(result, "decision")[-1]["chosen"]["strategy"] == "chain(Reduce())"
-    assert of_kind(result, "scores")[-1]["metrics"]["test_loss"] < 0.2
-    assert audit(result.events).is_exact
 
 
 def test_a_long_evaluation_does_not_count_as_a_stuck_step():

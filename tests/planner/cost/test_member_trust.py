@@ -79,3 +79,11 @@ def test_faster_members_with_dynamic_steps_may_have_longer_updates():
 
 def test_a_few_reports_are_not_enough():
     assert find_outliers(update_stats(SHARES, {"b": 1_000.0}, 1.0, num_reports=2, seed=1)) == {}
+
+
+def test_noise_that_compression_has_biased_slightly_is_not_opposed():
+    stats = {name: UpdateStats() for name in "abcd"}
+    for _ in range(20):
+        for name, each in stats.items():
+            each.add(UpdateNorms(4.0, 1.0, 0.99 if name == "a" else 1.0, 8, 1 / 4))
+    assert not find_outliers(stats)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import Any, cast
 
@@ -10,6 +11,7 @@ from coterie.agents.group.timed_state import StepQueue, TakenStep
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.effects import EffectGenerator
 from coterie.errors import Aborted, NonFiniteError
+from coterie.training.step_scaling import StepScale
 from coterie.training.user_loop import LoopEnded
 from coterie.transport.control.timed_messages import EndRound, KeepChunks, QueuedLease
 
@@ -75,14 +77,14 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
     member.batch_in_progress = size = len(indices)
     mu = member.active_strategy.proximal_mu
     global_params_N = member.global_params().to(learner.trained.device) if mu else None
-    run = partial(
-        learner.step,
-        indices,
-        mu,
-        global_params_N,
-        is_counted=False,
-        max_momentum=lease.max_momentum,
-    )
+    scale = None
+    load = 0.0
+    if lease.scaling is not None:
+        gain, job_steps, job_batch = lease.scaling
+        progress = gain * job_steps * size / lease.batch
+        scale = StepScale(progress, gradient=math.sqrt(size / job_batch))
+        load = gain * progress
+    run = partial(learner.step, indices, mu, global_params_N, is_counted=False, scale=scale)
     computing_since_s = yield effects.Now(awaits_device=False)
     queue.has_unfinished_step = True
     try:
@@ -108,6 +110,7 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
         wall_s=ended_s - began_s,
         excess_cost=learner.excess_cost([indices]),
         padding_s=compute_s * learner.padding_fraction([indices]),
+        load=load,
     )
     queue.has_unfinished_step = False
     queue.batches.popleft()

@@ -258,6 +258,7 @@ class PendingReport:
     digest_s: float = 0.0
     realign_s: float = 0.0
     norms: UpdateNorms | None = None
+    drift: tuple[float, float] | None = None  # see RoundReport
     edits_gradients: bool = False  # see RoundReport
     compute_timings: list[ComputeTiming] = field(default_factory=list)
     excess_cost: float = 0.0  # see RoundReport
@@ -360,6 +361,7 @@ class PendingReport:
             digest_s=self.digest_s,
             realign_s=self.realign_s,
             norms=self.norms.read() if self.norms else None,
+            drift=self.drift,
             trained=self.trained,
             background_s=self.background_s,
             padding_s=max(0.0, self.padding_s),

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from coterie.agents.group.drift_probe import DriftProbe
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.round_state import RoundShares, UpdateNorms
 from coterie.agents.group.step import MIN_WEIGHT, NO_LEASE
@@ -89,6 +90,7 @@ class TimedExchange:
         shares = RoundShares(self._members, dict.fromkeys(self._members, NO_LEASE), {})
         ctx = member.step_context(order.last_round, shares)
         self.update = start_update(member, parse(order.strategy), ctx, bool(self.steps))
+        self.probe = DriftProbe(member.vectors, member.learner.trained)
 
     def run(self) -> EffectGenerator[None]:
         """Exchange with all agents of the group, and set `result`."""

@@ -38,13 +38,23 @@ def end_round(member: GroupMember, order: EndRound) -> EffectGenerator[None]:
         if order.is_last:
             yield from exchange.run()
         else:
-            yield from beside_steps(member, exchange.run())
+            yield from _exchange_beside_steps(member, exchange)
     except Aborted:
         if exchange.result is not None:  # It was complete before the end of the current step.
             yield from _commit(member, queue, exchange, began_s)
         yield from wait_for_membership(member)
     else:
         yield from _commit(member, queue, exchange, began_s)
+
+
+def _exchange_beside_steps(member: GroupMember, exchange: TimedExchange) -> EffectGenerator[None]:
+    """Train during the exchange. After scaled steps, the first gradient measures their drift."""
+    if any(step.load for step in exchange.steps):
+        member.learner.observe_gradient = exchange.probe.observe_gradient
+    try:
+        yield from beside_steps(member, exchange.run())
+    finally:
+        member.learner.observe_gradient = None
 
 
 def _commit(
@@ -54,6 +64,7 @@ def _commit(
     result = exchange.result
     assert result is not None
     del queue.taken[: len(exchange.steps)]
+    drift = exchange.probe.drift(exchange.update.correction_N)
     exchange.update.commit(member, keeps_steps=bool(queue.taken))
     queue.buffers.commit(result.buffers, exchange.sent_buffers)
     is_spoiled = bool(exchange.failure or exchange.outlier_reason)
@@ -75,6 +86,8 @@ def _commit(
     report.cohort = member.membership.members
     report.trained = result.trained
     report.norms = result.norms
+    if drift is not None and exchange.update.is_averaged and not is_spoiled:
+        report.drift = drift, sum(step.load for step in exchange.steps)
     report.background_s = result.seconds
     now_s = yield effects.Now()
     report.exchange_s = now_s - began_s - sum(step.compute_s for step in queue.taken)

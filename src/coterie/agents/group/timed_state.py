@@ -38,6 +38,7 @@ class TakenStep(NamedTuple):
     wall_s: float  # including the wait for samples
     excess_cost: float  # see RoundReport
     padding_s: float
+    load: float  # see RoundReport.drift
 
 
 class StepQueue:
@@ -100,7 +101,6 @@ class StepQueue:
             num_samples=num_samples,
             seconds=sum(step.wall_s for step in steps),
             loss=sum(step.loss_sum for step in steps) / num_samples,
-            needs_momentum=self._learner.momentum_limit.is_withdrawn,
         )
 
     @contextmanager

@@ -83,6 +83,11 @@ class TimedUpdate:
         sizes = [each.to(self._sizes[-1].device) for each in self._sizes]
         return float(torch.stack(sizes).max()) if sizes else 0.0
 
+    @property
+    def correction_N(self) -> Tensor:
+        """The new global parameters minus the copied ones. Read it between averaging and commit."""
+        return self._sent_N
+
     def encode(self, has_steps: bool) -> bool:
         """Prepare the payload, and return False if the steps are not finite and must not count."""
         update_N = torch.sub(self._global_N, self._sent_N, out=self.next_global_N)

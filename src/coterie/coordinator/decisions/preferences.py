@@ -7,10 +7,11 @@ from dataclasses import replace
 
 from coterie.errors import JobError
 from coterie.planner.cost.communication import cohort_of, profile_of
+from coterie.planner.cost.drift import is_drift_binding
 from coterie.planner.cost.goodput import predict, shares_for
 from coterie.planner.cost.memory import with_strategy_memory
-from coterie.planner.cost.timed_rounds import suits_run
-from coterie.planner.decide import find_refusal
+from coterie.planner.cost.timed_rounds import keeps_quality
+from coterie.planner.decide import best_on_all_devices, find_refusal
 from coterie.planner.listing import format_names
 from coterie.sync.parser import parse
 from coterie.sync.recipes import all_reduce
@@ -20,6 +21,8 @@ from coterie.world import Decision, Option, World
 
 MIN_CHANGE_GAIN = 0.05  # relative goodput that a change of strategy or agents must gain
 MIN_DROPPING_GAIN, MIN_ADDED_SPEED = 0.2, 0.02  # see `prefer_all_timed`
+MIN_LOCAL_GAIN = 0.5  # see `prefer_common_steps`
+MIN_REGROUPING_GAIN = 0.3  # see `prefer_same_agents`
 UNMEASURED_SYNC_FACTOR = 1.5  # safety factor until a synchronisation is measured
 
 
@@ -64,6 +67,42 @@ def prefer_all_timed(decision: Decision) -> Decision:
         return decision
     other = max(with_all, key=lambda option: option.goodput_per_s)
     return _choose_instead(decision, other, MIN_DROPPING_GAIN)
+
+
+def prefer_common_steps(decision: Decision) -> Decision:
+    """Keep all-reduce unless local steps on fewer agents gain much.
+
+    Such a plan is at the limit of its drift, and both changes have to move the optimizer's state.
+    """
+    best = decision.chosen
+    common = [
+        option
+        for option in decision.rejected
+        if len(option.shares) > len(best.shares)
+        and not (option.refused or parse(option.strategy).has_local_steps)
+        and (1 + MIN_LOCAL_GAIN) * option.goodput_per_s > best.goodput_per_s
+    ]
+    if not (common and parse(best.strategy).is_scaled and decision.world.max_load):
+        return decision
+    other = max(common, key=lambda option: option.goodput_per_s)
+    return _choose_instead(decision, other, MIN_LOCAL_GAIN)
+
+
+def prefer_same_agents(decision: Decision, layout: Layout, current: Option) -> Decision:
+    """Keep the agents of a plan that the drift limits, unless another part of them gains much.
+
+    That limit is noisy, and the group would wait for every returning agent to receive the state.
+    """
+    world = decision.world
+    best = decision.chosen
+    names = {device.name for device in world.devices}
+    is_other_part = best.shares.keys() not in (names, current.shares.keys())
+    if not (is_other_part and names >= current.shares.keys() and is_drift_binding(world)):
+        return decision
+    same = best_on_all_devices(world.subset(tuple(current.shares)), layout)
+    if same is None or best.goodput_per_s >= (1 + MIN_REGROUPING_GAIN) * same.goodput_per_s:
+        return decision
+    return _choose_instead(decision, same, MIN_REGROUPING_GAIN)
 
 
 def cautious_goodput_per_s(option: Option) -> float:
@@ -117,7 +156,7 @@ def _is_usable(option: Option, layout: Layout, world: World) -> bool:
     does_server_help = cohort.num_members > 2 or bool(cohort.world.cut_off)
     if find_refusal(profile, cohort) is not None:
         return False
-    if profile.strategy.own_batch and cohort.num_members > 1 and not suits_run(profile, cohort):
+    if profile.strategy.is_scaled and not keeps_quality(profile, cohort):
         return False
     return does_server_help or profile.exchange.transport == "peer-to-peer"
 

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from coterie.config.support import unsupported
+from coterie.coordinator.decisions.drift_limits import DRIFT_CAUSE, exceeds_drift_limit
 from coterie.coordinator.decisions.guesses import guessed_agents, unsafe_guesses, withdraw_guesses
 from coterie.coordinator.decisions.measurements import (
     awaits_more_jumps,
@@ -22,7 +23,9 @@ from coterie.coordinator.decisions.preferences import (
     MIN_CHANGE_GAIN,
     cautious_goodput_per_s,
     prefer_all_timed,
+    prefer_common_steps,
     prefer_current,
+    prefer_same_agents,
     refine_first_decision,
 )
 from coterie.coordinator.decisions.script_steps import known_script_steps
@@ -34,6 +37,7 @@ from coterie.coordinator.decisions.script_strategies import (
 )
 from coterie.coordinator.decisions.timed_support import (
     allows_timed,
+    can_scale_steps,
     kept_strategy,
     queue_batches,
     suits_script,
@@ -58,6 +62,7 @@ from coterie.planner.candidates import (
     with_server_transport,
 )
 from coterie.planner.cost.communication import cohort_of, profile_of
+from coterie.planner.cost.drift import is_drift_binding
 from coterie.planner.cost.goodput import predict, predict_equal_shares
 from coterie.planner.cost.statistical_efficiency import LossTrend, prior_efficiency
 from coterie.planner.deterministic import fixed_decision
@@ -205,6 +210,8 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
     """
     current = run.planning.strategy if run.planning.is_asynchronous else kept_strategy(run)
     assert run.layout is not None
+    if current is not None and current.is_timed and (timed := _best_timed(run, world)):
+        return replace(timed, number=number, cause=cause)
     if current is not None:
         kept = choices.decide(world, run.layout, number, cause, (current,))
         first = kept.reasons[0].replace(choices.AS_REQUESTED, "As first planned, ")
@@ -218,13 +225,26 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
         shared = choices.decide(world, run.layout, number, cause, (strategy,))
         return replace(shared, reasons=(SHARED_ROLLOUTS,))
     best = choices.decide(world, run.layout, number, cause, usable_strategies(run), must_wait)
-    best = prefer_all_timed(best)
+    best = prefer_common_steps(prefer_all_timed(best))
+    if run.planning.plan and run.planning.is_scaled and usable_strategies(run) is None:
+        best = prefer_same_agents(best, run.layout, run.planning.plan)
     is_still_exact = not (run.planning.is_approximate or _optimizer_needs(run)[0])
     if not (run.job.script and is_still_exact):
         return best
     # A script that states no length may end with the current epoch.
     num_begun = (run.progress.ledger.next_epoch + 1) * world.num_train
     return prefer_exact(best, run.layout, max(num_begun, known_script_steps(run) * world.batch))
+
+
+def _best_timed(run: Run, world: World) -> Decision | None:
+    """Return a script's best plan among the timed rounds that keep the quality, if there is one."""
+    assert run.layout is not None
+    candidates = usable_strategies(run) or candidate_strategies(world)
+    timed = [each for each in candidates if each.is_timed]
+    try:
+        return choices.decide(world, run.layout, 0, "", timed)
+    except JobError:
+        return None
 
 
 def _needs_common_rounds(run: Run) -> bool:
@@ -312,6 +332,8 @@ def _check_optimizer_needs(run: Run, requested: Strategy) -> None:
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
     if requested.is_timed and (refusal := timed_refusal(run)):
         raise StrategyError(refusal)
+    if requested.is_scaled and not can_scale_steps(run):
+        raise StrategyError(unsupported("timed/optimizer"))
     if needs_local_steps and not steps_on_own_gradients(requested):
         raise StrategyError(unsupported("closure/strategy", run.job.strategy))
     if _needs_common_steps(run) and not requested.has_common_steps:
@@ -435,7 +457,9 @@ def check_plan(run: Run) -> None:
     if run.job.deterministic or run.needs_stable_shares:
         return
     reprobe_left_out(run)
-    if _have_steps_replaced_guesses(run):
+    if exceeds_drift_limit(run):
+        planning.replan_cause = DRIFT_CAUSE
+    elif _have_steps_replaced_guesses(run):
         planning.replan_cause = "real steps have replaced the assumed speeds"
     elif would_gain(run, planning.plan):
         planning.replan_cause = "measured speeds changed"
@@ -490,7 +514,8 @@ def would_gain(run: Run, plan: Option) -> bool:
     if is_free_and_alone and not run.measurements.has_learned_sync_cost:
         best_per_s *= cautious_goodput_per_s(best) / best.goodput_per_s
     handover = handover_fraction(run, best.shares)
-    if parse(best.strategy).is_timed:  # The current agents train while newcomers get the state.
+    # The current agents train while newcomers get the state, as far as their drift allows.
+    if parse(best.strategy).is_timed and not is_drift_binding(world):
         best_per_s -= min(1.0, handover) * (best_per_s - current_per_s)
     else:
         best_per_s *= 1 - handover

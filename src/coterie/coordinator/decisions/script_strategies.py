@@ -42,7 +42,8 @@ def suits_loop(run: Run, strategy: Strategy) -> bool:
     has_whole_batches = strategy.is_timed and strategy.own_batch == run.job.batch
     if division and division.cuts == "never" and not has_whole_batches:
         return False
-    return agrees_after_rounds(strategy) and not local_steps_obstacle(run)
+    # Under timed rounds, barriers give the loops the common weights wherever they need them.
+    return (strategy.is_timed or agrees_after_rounds(strategy)) and not local_steps_obstacle(run)
 
 
 def with_script_reasons(run: Run, decision: Decision) -> Decision:

@@ -17,8 +17,8 @@ from coterie.coordinator.decisions.script_steps import (
 )
 from coterie.coordinator.main_process import required_agent
 from coterie.coordinator.state.run_state import Run
-from coterie.planner.cost.local_progress import planned_steps
-from coterie.planner.cost.timed_rounds import MIN_LONG_RUN_STEPS
+from coterie.planner.cost.run_length import planned_steps
+from coterie.planner.cost.timed_rounds import MIN_RUN_STEPS
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy, chain
 from coterie.sync.transforms import Timed
@@ -51,6 +51,11 @@ def allows_timed(run: Run) -> bool:
     return not (timed_refusal(run) or _fixed_rounds_cause(run))
 
 
+def can_scale_steps(run: Run) -> bool:
+    """Return whether the agents' optimizers suit scaled timed rounds."""
+    return all(each.ready.can_scale_steps for each in run.membership.members.values() if each.ready)
+
+
 def expects_timed_rounds(run: Run) -> bool:
     """Return whether a group would use timed rounds, in which a wrong estimate stops nobody."""
     job = run.job
@@ -63,7 +68,7 @@ def expects_timed_rounds(run: Run) -> bool:
         return False
     epoch_steps = run.progress.ledger.num_train / job.batch
     num_steps = planned_steps(job.until, epoch_steps, math.inf, job.has_patience)
-    return num_steps >= MIN_LONG_RUN_STEPS and allows_timed(run)
+    return num_steps >= MIN_RUN_STEPS and allows_timed(run) and can_scale_steps(run)
 
 
 def kept_strategy(run: Run) -> Strategy | None:
@@ -151,8 +156,8 @@ def _fixed_rounds_cause(run: Run) -> str:
         )
     if not barriers.is_complete:
         return "the first epoch has yet to show when the script evaluates and saves"
-    if known_script_steps(run) < MIN_LONG_RUN_STEPS:
-        return f"the script is not known to take at least {MIN_LONG_RUN_STEPS} steps"
+    if known_script_steps(run) < MIN_RUN_STEPS:
+        return f"the script is not known to take at least {MIN_RUN_STEPS} steps"
     members = run.membership.members.items()
     steps_s = {name: each.device.step_s(run.job.batch) for name, each in members if each.device}
     if (period := len(barriers.around(0))) < MIN_BARRIER_STEPS * len(steps_s):

@@ -22,19 +22,15 @@ from coterie.leases import (
     split_spans,
     subtract_spans,
 )
-from coterie.runs.log import events
 from coterie.sync.sample_queues import lease_size, num_within_steps
-from coterie.transport.control.timed_messages import QueuedLease, QueueProgress
+from coterie.transport.control.timed_messages import LeaseScaling, QueuedLease, QueueProgress
 
 MIN_LEASE_S, MAX_LEASE_S = 0.05, 0.25  # Each lease costs two messages.
 MIN_QUEUE_S, MAX_QUEUE_S = 0.5, 2.0  # A queue must outlast a round trip to a busy coordinator.
 MIN_QUEUED_BATCHES = 2
+MIN_HELD_BATCHES = 4  # which are queued, or trained and not committed
 # While an exchange is delayed, an agent takes at most the larger of these without committing.
 MAX_OPEN_STEPS, MAX_OPEN_ROUNDS = 1024, 4
-UNSTABLE_NOTE = (
-    "The gradients oscillate, so local steps could diverge, and the run continues with exact "
-    "steps. To use local steps, lower the learning rate or scale the inputs."
-)
 
 
 def handle_progress(run: Run, name: str, progress: QueueProgress) -> None:
@@ -47,11 +43,6 @@ def handle_progress(run: Run, name: str, progress: QueueProgress) -> None:
         queue.record(progress)
     if progress.num_samples and math.isfinite(progress.loss):
         run.progress.recent_loss.add(progress.loss, progress.num_samples, progress.num_finished)
-    if progress.needs_momentum and not run.planning.is_unstable:
-        run.planning.is_unstable = True
-        run.planning.replan_cause = f"local steps are unstable on {name}"
-        queues.max_momentum = 1.0
-        run.outbox.log(events.Note(text=UNSTABLE_NOTE))
     fill_queues(run, [name])
 
 
@@ -158,6 +149,11 @@ def _num_wanted(run: Run, queue: AgentQueue, batch: int, num_left: float) -> flo
     if queue.num_trained >= max(MAX_OPEN_STEPS * batch, MAX_OPEN_ROUNDS * round_samples):
         return 0.0
     group_per_s = queues.samples_per_s
+    # One round is being exchanged while the next one is trained.
+    max_held = 2 * queues.max_round_samples * queue.samples_per_s / group_per_s
+    num_allowed = max(max_held, MIN_HELD_BATCHES * batch) - queue.num_held
+    if num_allowed <= 0:
+        return 0.0
     num_waiting = queues.num_waiting
     left_s = (num_left + num_waiting) / group_per_s
     epoch_s = run.progress.ledger.num_train / group_per_s
@@ -169,7 +165,7 @@ def _num_wanted(run: Run, queue: AgentQueue, batch: int, num_left: float) -> flo
     if num_waiting and finish_s > left_s and _can_any_finish_before(run, finish_s):
         return 0.0  # The others would have to wait for this batch.
     lease_s = min(MAX_LEASE_S, max(MIN_LEASE_S, plan.round_s / 8), queue_s / 2)
-    return max(batch, lease_s * queue.samples_per_s)
+    return max(batch, min(lease_s * queue.samples_per_s, num_allowed, max_held / 4))
 
 
 def _can_any_finish_before(run: Run, finish_s: float) -> bool:
@@ -195,6 +191,9 @@ def _send_lease(run: Run, name: str, epoch: int, spans: tuple[Span, ...]) -> Non
     # A scheduler may refuse to go beyond the run's last step.
     final_step = ledger.num_steps + (queues.num_held + _num_within_epochs(run)) / batch
     final_step = min(final_step, run.job.until.get("steps", math.inf)) - 1
+    scaling = None
+    if queues.gain is not None:
+        scaling = LeaseScaling(queues.gain, queues.samples_per_step / batch, batch)
     lease = QueuedLease(
         queue=queue.id,
         number=queue.num_leases,
@@ -206,7 +205,7 @@ def _send_lease(run: Run, name: str, epoch: int, spans: tuple[Span, ...]) -> Non
         epoch_loss=run.progress.epoch_loss,
         epoch_scores=run.epoch_scores,
         anchor_epoch=ledger.anchor_epoch,
-        max_momentum=queues.max_momentum,
+        scaling=scaling,
     )
     queues.add(name, lease)
     run.outbox.send(name, lease)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from coterie.coordinator.decisions.drift_limits import is_plan_unsafe, limit_queues, record_drift
 from coterie.coordinator.decisions.measurements import record_exchange
 from coterie.coordinator.decisions.replanning import announce_approximation
-from coterie.coordinator.decisions.script_steps import known_script_steps
 from coterie.coordinator.rounds.compare_weights import (
     is_check_due,
     may_round_differently,
@@ -18,22 +18,16 @@ from coterie.coordinator.rounds.compare_weights import (
 )
 from coterie.coordinator.rounds.fill_queues import fill_queues, num_unleased
 from coterie.coordinator.rounds.kept_samples import assign_kept_chunks, forget_transfers
+from coterie.coordinator.rounds.local_steps import rule_out_local_steps
 from coterie.coordinator.rounds.schedule import drain_rounds, expected_round_s, log_ledger_if_due
 from coterie.coordinator.state.agents import STUCK_ROUNDS
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import Steps, Wait
 from coterie.leases import MIN_MEMBER_SAMPLES, count_positions
-from coterie.planner.cost.local_progress import (
-    local_momentum,
-    momentum_ramp,
-    outer_gain,
-    outer_step,
-)
-from coterie.planner.cost.timed_rounds import MIN_ROUND_DELAYS, MIN_ROUND_S
+from coterie.planner.cost.timed_rounds import MIN_ROUND_S
 from coterie.runs.log import events
 from coterie.sync.parser import parse
-from coterie.sync.strategy import chain
 from coterie.transport.control.timed_messages import CloseQueue, EndRound, OpenQueue
 
 MAX_PAUSE_FRACTION = 0.02  # `auto` lengthens its rounds if their exchanges cost more than this.
@@ -54,9 +48,7 @@ def open_queues(run: Run, shares: Mapping[str, int]) -> Steps:
         queues.round_began_s = run.now_s
     queues.shares = shares
     queues.strategy = run.progress.issued_strategy = repr(strategy)
-    queues.max_momentum = 1.0
-    if _limits_momentum(run):
-        queues.max_momentum = local_momentum(strategy.steps_per_sync)
+    limit_queues(run)
     membership.has_equal_optimizers = False
     announce_approximation(run, strategy, len(shares))
     version = membership.group.version
@@ -71,14 +63,6 @@ def open_queues(run: Run, shares: Mapping[str, int]) -> Steps:
     fill_queues(run)
 
 
-def _limits_momentum(run: Run) -> bool:
-    """Return whether `auto` replaces the momentum of the agents' optimizers with outer momentum."""
-    if run.planning.requested_strategy or sum(run.progress.queues.shares.values()) <= run.job.batch:
-        return False
-    planning = run.planning
-    return not planning.is_unstable and planning.decisions[-1].world.can_limit_momentum
-
-
 def train_timed_round(
     run: Run, shares: Mapping[str, int], unless: Callable[[], object] = lambda: False
 ) -> Steps:
@@ -86,6 +70,8 @@ def train_timed_round(
 
     If `unless` becomes true earlier, the round stays open, and the next call continues it.
     """
+    if run.job.script and is_plan_unsafe(run):  # Its loops can leave timed rounds only together.
+        rule_out_local_steps(run, "local steps would cost this script quality")
     yield from open_queues(run, shares)
     queues = run.progress.queues
 
@@ -124,6 +110,9 @@ def _is_round_due(run: Run) -> bool:
     left_s = (num_unleased(run) + queues.num_waiting) / queues.samples_per_s
     if left_s < queues.exchange_s:
         return False  # The last exchange would have to wait for this one.
+    # The agents finish their current steps first.
+    if queues.num_trained + sum(queues.shares.values()) >= queues.max_round_samples:
+        return True
     length_s = _round_length_s(run)
     # The last rounds halve the remaining time, so that the agents end close to each other.
     return run.now_s >= queues.round_began_s + min(length_s, max(left_s, length_s / 4))
@@ -138,33 +127,7 @@ def _round_length_s(run: Run) -> float:
     if run.planning.requested_strategy:
         return planned_s
     for_pause_s = min(MAX_STRETCH * planned_s, queues.pause_s / MAX_PAUSE_FRACTION)
-    return max(planned_s, for_pause_s, MIN_ROUND_DELAYS * queues.exchange_s, MIN_ROUND_S)
-
-
-def _round_strategy(run: Run, is_last: bool) -> str:
-    """Return the strategy of the round that ends now. `auto` ramps the momentum of own batches."""
-    queues = run.progress.queues
-    strategy = parse(queues.strategy)
-    if run.planning.requested_strategy or not strategy.own_batch:
-        return queues.strategy
-    batch = sum(queues.shares.values())
-    fresh_steps = queues.num_trained / batch - queues.exchange_s / queues.step_s
-    num_steps = run.progress.ledger.num_steps + queues.num_trained / run.job.batch
-    run_steps = run.planning.decisions[-1].world.num_steps
-    left_fraction = min(1 - run.fraction(), num_unleased(run) / run.job.batch / run_steps)
-    if script_steps := known_script_steps(run):  # It keeps the momentum across its barriers.
-        run_steps = script_steps
-        left_fraction = min(1 - run.fraction(), 1 - num_steps / run_steps)
-    elif is_last:
-        left_fraction = 0.0
-    ramp = momentum_ramp(num_steps / run_steps, left_fraction)
-    fresh_steps = min(fresh_steps, strategy.steps_per_sync)
-    num_rounds = run_steps * run.job.batch / max(1, queues.num_trained)
-    gain = outer_gain(batch / run.job.batch, fresh_steps, num_rounds, _limits_momentum(run))
-    if run.planning.is_unstable:  # The queues are about to be closed.
-        gain = 1.0
-    outer = outer_step(1 + (gain - 1) * ramp)
-    return repr(chain(*strategy.transforms[:-1], outer))
+    return max(planned_s, for_pause_s, MIN_ROUND_S)
 
 
 def end_round(run: Run, is_last: bool = False) -> Steps:
@@ -197,6 +160,7 @@ def end_round(run: Run, is_last: bool = False) -> Steps:
         progress.ledger.finalize()  # Every agent holds the round, so no failure can undo it.
         log_final(run)
     record_exchange(run, min(report.background_s for report in queues.reports.values()))
+    record_drift(run, queues.reports.values())
     if queues.num_waiting and not is_last:  # Otherwise no steps have hidden the exchange.
         queues.pause_s = min(report.exchange_s for report in queues.reports.values())
     ended = [name for name, queue in queues.by_agent.items() if is_last or queue.is_closed]
@@ -218,7 +182,7 @@ def _issue_round(run: Run, is_last: bool) -> EndRound:
         num_untrained={e: count_positions(s) for e, s in sorted(ledger.free.items()) if s},
         num_steps=ledger.num_steps,
         batch=run.job.batch,
-        strategy=_round_strategy(run, is_last),
+        strategy=queues.strategy,
         is_last=is_last,
         trust=run.planning.trust,
         digest=is_checked,

@@ -6,6 +6,7 @@ from functools import lru_cache
 
 from coterie.leases import EpochPart
 from coterie.planner.cost.bandit import Bandit
+from coterie.planner.cost.drift import DriftMeter
 from coterie.planner.cost.member_trust import Exclusion, UpdateStats
 from coterie.planner.cost.round_errors import FluctuationMeter, PredictionErrors
 from coterie.planner.cost.speed_update import OnlineRegression
@@ -35,7 +36,7 @@ class PlanningState:
         self.decisions: list[Decision] = []
         self.draft: Decision | None = None  # of the first plan, from before its group was formed
         self.equal_shares_per_s: float | None = None  # predicted for equal shares under the plan
-        self.is_unstable = False  # whether local steps have oscillated, so that `auto` stays exact
+        self.is_unstable = False  # whether training has diverged, so that `auto` stays exact
         self.is_approximate = False  # whether `auto` has used an approximate strategy
         self.announced_efficiency = 1.0  # see `quality_notice`
         self.logged_quorum = 0
@@ -64,6 +65,11 @@ class PlanningState:
     def is_timed(self) -> bool:
         """Whether the plan's rounds end by the clock."""
         return self.strategy is not None and self.strategy.is_timed
+
+    @property
+    def is_scaled(self) -> bool:
+        """Whether the plan has timed rounds that scale their steps."""
+        return self.strategy is not None and self.strategy.is_scaled
 
     @property
     def requests_server(self) -> bool:
@@ -119,6 +125,7 @@ class Measurements:
         self.update_stats: dict[str, UpdateStats] = {}  # by member: deviation from the others
         # The statistical efficiency of strategies, from the losses.
         self.efficiency = EfficiencyTracker()
+        self.drift = DriftMeter()
 
     @property
     def sync_overhead_s(self) -> float:

@@ -58,7 +58,8 @@ class Queues:
         self.by_agent: dict[str, AgentQueue] = {}
         self.shares: Mapping[str, int] = {}  # the agents' batch sizes
         self.strategy = ""
-        self.max_momentum = 1.0  # of the agents' optimizers
+        self.gain: float | None = None  # of scaled steps; see `planner.cost.drift`
+        self.max_round_samples = math.inf
         self.num_opened = 0
         self.is_closing = False  # while their last round is exchanged
         self.round_began_s = 0.0
@@ -97,6 +98,13 @@ class Queues:
     def step_s(self) -> float:
         """The mean duration of a local step."""
         return sum(self.shares.values()) / self.samples_per_s
+
+    @property
+    def samples_per_step(self) -> float:
+        """The samples of the group for each step of an agent, weighted like its updates."""
+        working = [(q.samples_per_s, self.shares.get(name)) for name, q in self.by_agent.items()]
+        total_per_s = sum(per_s for per_s, batch in working if batch)
+        return total_per_s**2 / sum(per_s**2 / batch for per_s, batch in working if batch)
 
     def unleased(self, free: Mapping[int, tuple[Span, ...]]) -> dict[int, tuple[Span, ...]]:
         """Return those of the ledger's free positions that are in no queue, by epoch."""

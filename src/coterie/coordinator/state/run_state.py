@@ -19,7 +19,7 @@ from coterie.coordinator.state.planning import Measurements, PlanningState, uses
 from coterie.coordinator.state.progress import RunResults, TrainingProgress
 from coterie.leases import chunk_size
 from coterie.planner.cost.goodput import sizes_to_time, solo_samples_per_s
-from coterie.planner.cost.timed_rounds import with_run_length
+from coterie.planner.cost.run_length import with_run_length
 from coterie.planner.deterministic import (
     check_deterministic,
     check_owner_strategy,
@@ -206,10 +206,21 @@ class Run(BaseRun):
             num_step_exchanges=division.num_exchanges if division else 0,
             step_exchange_bytes=division.exchanged_bytes if division else 0,
             share_slack=0.0 if self.job.deterministic else share_slack(costs, batch),
-            can_limit_momentum=all(m.ready.can_limit_momentum for m in members if m.ready),
+            can_scale_steps=all(m.ready.can_scale_steps for m in members if m.ready),
             has_only_gpus=all(m.hello.device != "cpu" for m in members),
         )
-        return with_run_length(world, self.job.until, self.job.has_patience)
+        return self.with_drift_limit(with_run_length(world, self.job.until, self.job.has_patience))
+
+    @property
+    def learning_rate(self) -> float:
+        """The last reported learning rate, or 1 if there is none."""
+        rate = self.progress.learning_rate
+        return 1.0 if rate is None else rate
+
+    def with_drift_limit(self, world: World) -> World:
+        """Return a world with the largest load that the measured drift allows now."""
+        step = self.progress.ledger.num_steps
+        return replace(world, max_load=self.measurements.drift.max_load(self.learning_rate, step))
 
     def keeps_samples(self, name: str) -> bool:
         """Return whether local steps lease an agent mostly the samples that it has received."""

@@ -25,7 +25,7 @@ from coterie.machine.compute.torch_device import fork_random_state
 from coterie.machine.limits.resources import granted_cores, memory_available_bytes
 from coterie.machine.processes.signals import call_on_interrupt
 from coterie.planner.cost.goodput import fit_device, sizes_to_time
-from coterie.planner.cost.timed_rounds import with_run_length
+from coterie.planner.cost.run_length import with_run_length
 from coterie.planner.partition.pipelines import cuts_of
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -96,7 +96,7 @@ def _job_request(job: Job, cluster: Cluster, load: JobStepCost | None) -> JobReq
         isinstance(transform, Only) for transform in strategy.transforms
     )
     allows_timed = job.script is None
-    can_limit_momentum = False
+    can_scale_steps = True
     if known.parameters is not None and known.samples is not None and not selects_parameters:
         layout = approximate_layout(int(known.parameters))
         num_train = known.samples
@@ -105,14 +105,14 @@ def _job_request(job: Job, cluster: Cluster, load: JobStepCost | None) -> JobReq
         layout, num_train = learner.layout, learner.task.num_train
         ready = learner.ready()
         allows_timed &= not (ready.needs_closure or ready.fixed_rounds)
-        can_limit_momentum = ready.can_limit_momentum
+        can_scale_steps = ready.can_scale_steps
     check_batch(job.batch, num_train)
     chain = load.chain if load else measure_stages(job)
 
     def world_of(other: Cluster, on: Sequence[str] | None = None) -> World:
         world = other.for_job(job.name).world(job.batch, num_train, layout.size, load, on)
         world = with_run_length(world, job.until, job.has_patience)
-        world = replace(world, allows_timed=allows_timed, can_limit_momentum=can_limit_momentum)
+        world = replace(world, allows_timed=allows_timed, can_scale_steps=can_scale_steps)
         return replace(world, chain=chain, use_all=job.agents.use_all)
 
     claim = cluster.tasks.get(job.name, PrioritizedJob())

@@ -18,6 +18,7 @@ MIN_NORM_REPORTS, MIN_ALIGNMENT_REPORTS = 3, 8  # reports needed to judge an age
 MIN_COMPARED_MEMBERS = 3  # if two agents differ, either could be faulty
 MAX_NORM_RATIO = 3.0  # larger updates, relative to the median, are down-weighted
 OPPOSED_DEVIATIONS = -6.0  # standard errors: practically impossible by chance
+OPPOSED_COSINE = -0.02  # Compression alone can make updates that are pure noise slightly opposed.
 MIN_TRUST = 1 / 16  # members with less weight are excluded
 
 
@@ -46,6 +47,7 @@ class UpdateStats:
 
     _norms: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
     _alignments: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
+    _products: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
     num_samples: float = 1.0
     cosine: float = 0.0  # between the last update and the aggregate
     norm_ratio: float = 0.0  # the last update's norm over the aggregate's
@@ -55,6 +57,7 @@ class UpdateStats:
         self._norms.append(math.sqrt(norms.own_sq))
         self._alignments.append(norms.dot_product - norms.weight_fraction * norms.own_sq)
         norm_product = math.sqrt(norms.own_sq * norms.agreed_sq)
+        self._products.append(norm_product)
         self.cosine = norms.dot_product / norm_product if norm_product > 0 else 0.0
         self.norm_ratio = math.sqrt(norms.own_sq / norms.agreed_sq) if norms.agreed_sq > 0 else 0.0
 
@@ -79,7 +82,9 @@ class UpdateStats:
         if not self.has_enough_reports:
             return False
         error = stdev(self._alignments) / math.sqrt(len(self._alignments))
-        return self.alignment < OPPOSED_DEVIATIONS * error
+        return self.alignment < min(
+            OPPOSED_DEVIATIONS * error, OPPOSED_COSINE * fmean(self._products)
+        )
 
 
 def find_outliers(

@@ -75,6 +75,7 @@ def _passing_vectors(profile: StrategyProfile, num_members: int) -> float:
     # With overlap, training continues while the synchronisation's result is held.
     overlapping = 1 + 1 / strategy.num_fragments if strategy.overlap else 0.0
     overlapping += strategy.is_timed  # the parameters that were sent
+    overlapping += strategy.is_scaled  # the gradient that measures the drift
     if reduces_whole(strategy, layout):
         exchanging = 1.0 if strategy.codec is None else packet + residuals + SLICE_VECTORS
         return max(1.0, exchanging, landing) + overlapping

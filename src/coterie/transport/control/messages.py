@@ -172,7 +172,7 @@ class TaskReady(WireMessage):
     # For each of several data sources, the tasks that share it and its number of samples.
     sources: tuple[tuple[tuple[str, ...], Count], ...] = ()
     rates_fall: bool = False  # learning rates decay, so later steps cannot undo an overshoot
-    can_limit_momentum: bool = False  # see `QueuedLease.max_momentum`
+    can_scale_steps: bool = False  # whether the optimizer suits scaled timed rounds
     schedule_follows: Literal["nothing", "loss", "scores"] = "nothing"  # per epoch
     signature: Signature = Signature()  # stored for prediction, export and serving
     data: DataFingerprint | None = None  # set for a script's training data
@@ -295,6 +295,8 @@ class RoundReport(WireMessage):
     regroup_gap_s: NonNegative = 0.0  # between the commits before and after a change of membership
     # For the last round: |own|², |agreed|², own·agreed, own samples, and their share of the weight.
     norms: tuple[float, float, float, float, float] | None = None
+    # Of a scaled timed round: the agent's drift, and the sum of gain² · job steps over its steps.
+    drift: tuple[float, NonNegative] | None = None
     compute_timings: tuple[tuple[Count, Count, NonNegative], ...] = ()  # latest (samples, steps, s)
     cores: NonNegative | None = None  # cores at full clock that the machine grants now, if known
     digest: int | None = None  # a digest of the state after the last round, if requested

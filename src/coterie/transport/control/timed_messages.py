@@ -19,6 +19,14 @@ class OpenQueue(WireMessage):
     strategy: str
 
 
+class LeaseScaling(NamedTuple):
+    """How to scale the steps of a lease. See `training.step_scaling`."""
+
+    gain: float  # the group's progress for each sample, relative to one machine's
+    job_steps: float  # that the group trains while an agent trains a whole batch
+    job_batch: int
+
+
 class QueuedLease(WireMessage):
     """Appends samples to a queue. It may be sent twice, and may overtake other orders."""
 
@@ -33,7 +41,7 @@ class QueuedLease(WireMessage):
     epoch_loss: float | None = None  # this and the next two are as in `Block`
     epoch_scores: dict[str, float] = Field(default_factory=dict)
     anchor_epoch: int | None = None
-    max_momentum: float = 1.0  # of the agent's optimizer in these steps
+    scaling: LeaseScaling | None = None
 
 
 class KeepChunks(WireMessage):
@@ -86,7 +94,6 @@ class QueueProgress(WireMessage):
     seconds: NonNegative = 0.0
     loss: float = 0.0
     has_failed: bool = False  # whether its values are not finite
-    needs_momentum: bool = False  # whether its optimizer is unstable under `max_momentum`
 
 
 class TrainedEpoch(NamedTuple):

@@ -1,0 +1,122 @@
+"""Several machines deliver a model as good as one machine's, with `auto` in virtual time."""
+
+from functools import partial
+from itertools import combinations
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+from coterie.agents.group.drift_probe import DriftProbe
+from coterie.engines.simulation.faults import Fault
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.log.audit import audit
+from coterie.sync.parser import parse
+from coterie.tasks.supervised import Supervised
+from coterie.training.learner import LearnerSetup
+from coterie.training.parameter_vector import ParameterVector
+from coterie.training.round_vectors import RoundVectors
+from coterie.world import Device, Link, World
+from tests.support.refusals import refusal
+from tests.support.simulate import simulate
+from tests.support.simulated_jobs import job
+from tests.support.timed_rounds import final_workers, of_kind
+
+BATCH = 16
+NUM_FEATURES = 24
+NUM_STEPS = 400
+LOW_SGD = partial(torch.optim.SGD, lr=1.5e-4, momentum=0.9)
+LOW_ADAM = partial(torch.optim.AdamW, lr=4e-3)
+HIGH_SGD = partial(torch.optim.SGD, lr=0.1)
+
+
+def regression(optimizer):
+    generator = torch.Generator().manual_seed(0)
+    inputs = torch.randn(NUM_STEPS * BATCH + 500, NUM_FEATURES, generator=generator)
+    targets = inputs.sum(1, keepdim=True) + torch.randn(len(inputs), 1, generator=generator)
+    train = TensorDataset(inputs[500:], targets[500:])
+    test = TensorDataset(inputs[:500], targets[:500])
+    model = partial(nn.Linear, NUM_FEATURES, 1)
+    task = Supervised("line", model, train, test, nn.functional.mse_loss)
+    decay = partial(torch.optim.lr_scheduler.PolynomialLR, total_iters=NUM_STEPS, power=2)
+    return LearnerSetup(task, optimizer, decay, scheduler_every="step")
+
+
+def gpus(names, latency_s=0.01):
+    devices = tuple(Device(name, 0.06, 0.04 / BATCH) for name in names)
+    links = tuple(Link(a, b, latency_s, 1e9) for a, b in combinations(names, 2))
+    return World(devices, links, BATCH, NUM_STEPS * BATCH)
+
+
+def train(optimizer, world, faults=(), resume=None, **settings):
+    given = job(**{"strategy": "auto", "batch": BATCH, "until": {"epochs": 1}} | settings)
+    return simulate(given, regression(optimizer), world, faults, resume)
+
+
+def loss_of(result):
+    return result.summary["metrics"]["test_loss"]
+
+
+def plans(result):
+    return [event["chosen"] for event in of_kind(result, "decision")]
+
+
+@pytest.mark.parametrize("optimizer", [LOW_SGD, LOW_ADAM], ids=["sgd", "adam"])
+def test_a_rate_that_is_too_low_gets_larger_batches_and_the_loss_of_one_machine(optimizer):
+    result = train(optimizer, gpus("abcd"))
+    assert loss_of(result) <= 1.02 * loss_of(train(optimizer, gpus("a")))
+    assert sum(plans(result)[-1]["shares"].values()) >= 3 * BATCH
+    assert len({each.digest() for each in final_workers(result)}) == 1
+    assert audit(result.events).is_exact
+
+
+def test_a_high_rate_gets_local_steps_only_once_it_has_decayed():
+    result = train(HIGH_SGD, gpus("abcd"))
+    assert loss_of(result) <= 1.02 * loss_of(train(HIGH_SGD, gpus("a")))
+    are_local = [parse(plan["strategy"]).has_local_steps for plan in plans(result)]
+    assert not all(are_local)
+    assert are_local[-1]
+    assert any("drift" in event["cause"] for event in of_kind(result, "decision"))
+    assert audit(result.events).is_exact
+
+
+def test_agents_wait_instead_of_drifting_apart_while_a_link_is_slow():
+    faults = [Fault("a", 5.0, kind="narrow", factor=1e7)]
+    result = train(LOW_SGD, gpus("ab"), faults, agents={"use_all": True})
+    assert max(event["num_steps"] for event in of_kind(result, "work")) <= 8
+
+
+@pytest.mark.slow
+def test_the_quality_holds_after_a_failure_a_restart_and_a_resume():
+    faults = [Fault("c", 5.0, 1.0), Fault("", 8.0, 0.4, "coordinator")]
+    first = train(LOW_ADAM, gpus("abcd"), faults, checkpoint_every_s=3.0)
+    saved = first.checkpoints[len(first.checkpoints) // 2 - 1]
+    second = train(LOW_ADAM, gpus("abe"), resume=ResumeState(saved.files, saved.meta))
+    assert max(loss_of(first), loss_of(second)) <= 1.02 * loss_of(train(LOW_ADAM, gpus("a")))
+
+
+def test_an_optimizer_that_cannot_be_scaled_keeps_exact_steps():
+    result = train(torch.optim.Adagrad, gpus("ab"), until={"epochs": 0.4}, agents={"use_all": True})
+    assert not any(parse(plan["strategy"]).has_local_steps for plan in plans(result))
+    assert "only with SGD and Adam" in " ".join(result.summary["reasons"])
+    strategy = "chain(Timed(2, scaled=True), Reduce(), Outer(1.0))"
+    refused = train(torch.optim.Adagrad, gpus("ab"), strategy=strategy)
+    assert refusal("timed/optimizer") in of_kind(refused, "error")[0]["text"]
+
+
+def test_the_mean_drift_is_the_excess_of_the_agents_loss():
+    points = torch.tensor([[1.0, 5.0], [3.0, -1.0]])
+    curvatures = torch.tensor([2.0, 0.5])
+    mean = points.mean(0)
+    drifts = []
+    for point in points:
+        weights = nn.Parameter(point.clone())
+        (curvatures * weights**2).sum().backward()
+        probe = DriftProbe(RoundVectors(), ParameterVector([("weights", weights)]))
+        probe.observe_gradient()
+        weights.grad.zero_()  # Clipping and later steps must not matter.
+        probe.observe_gradient()
+        drifts.append(probe.drift(mean - point))
+    excess = (curvatures * points**2).sum(1).mean() - (curvatures * mean**2).sum()
+    assert sum(drifts) / 2 == pytest.approx(excess.item())

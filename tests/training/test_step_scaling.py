@@ -1,0 +1,46 @@
+"""A scaled step moves a model as far as the job's steps that it stands for."""
+
+import pytest
+import torch
+from torch import nn
+
+from coterie.training.step_scaling import StepScale, can_scale_steps, scaled_step
+
+
+def distance(make_optimizer, scale, gradients):
+    weights = nn.Parameter(torch.ones(gradients.shape[1], dtype=torch.float64))
+    optimizer = make_optimizer([weights])
+    settings = dict(optimizer.param_groups[0])
+    for gradient in gradients:
+        weights.grad = gradient.clone()
+        with scaled_step(optimizer, scale):
+            optimizer.step()
+    assert optimizer.param_groups[0] == settings
+    return 1 - weights.mean().item()
+
+
+@pytest.mark.parametrize("decay", [0.0, 0.3])
+@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW])
+def test_a_quarter_of_the_batch_and_half_of_the_steps_go_as_far(kind, decay):
+    generator = torch.Generator().manual_seed(0)
+    noise = torch.randn(200, 4000, generator=generator, dtype=torch.float64)
+
+    def make_optimizer(parameters):
+        return kind(parameters, lr=1e-4, weight_decay=decay)
+
+    alone = distance(make_optimizer, StepScale(1.0, 1.0), 0.2 + 2 * noise)
+    scaled = distance(make_optimizer, StepScale(2.0, 0.5), 0.2 + 4 * noise[:100])
+    assert scaled == pytest.approx(alone, rel=0.08)
+
+
+def test_sparse_gradients_are_scaled():
+    embedding = nn.Embedding.from_pretrained(torch.zeros(3, 1), freeze=False, sparse=True)
+    optimizer = torch.optim.SGD(embedding.parameters(), lr=1.0)
+    embedding(torch.tensor([1, 1])).sum().backward()
+    with scaled_step(optimizer, StepScale(3.0, 0.5)):
+        optimizer.step()
+    assert embedding.weight.flatten().tolist() == [0, -6, 0]
+
+
+def test_other_optimizers_are_not_scaled():
+    assert not can_scale_steps(torch.optim.Adagrad([nn.Parameter(torch.ones(1))]))
