@@ -1,4 +1,4 @@
-"""Twelve tasks whose settings are common defaults. No learning rate was tuned for its task."""
+"""Fifteen tasks whose settings are common defaults. No learning rate was tuned for its task."""
 
 from __future__ import annotations
 
@@ -74,19 +74,27 @@ TUNING_TASKS = {
         loss=TOKEN_LOSS,
         is_costly=True,
     ),
-}
-# These were set aside before that work began. Do not change a rule to suit one of them.
-HELD_OUT_TASKS = {
     "transformer": Task(
         *(f"{TINY}:Transformer", f"{TINY}:plays", 32, 4, "AdamW"),
         options={"lr": 1e-3, "betas": [0.9, 0.99], "weight_decay": 0.1},
         loss=TOKEN_LOSS,
     ),
+    "plain-sgd": Task(
+        f"{MODELS}:narrow_mlp", f"{TINY}:clothes", 128, 4, "SGD", {"lr": 0.1}, f"{MODELS}:stairs"
+    ),
+    "large-batch": Task(
+        f"{MODELS}:narrow_mlp", f"{TINY}:clothes", 512, 8, "SGD", {"lr": 0.05, "momentum": 0.9}
+    ),
+}
+# No rule was changed to suit these. If one is, move that task above, and add a new one here.
+HELD_OUT_TASKS = {
     "table": Task(
         f"{MODELS}:TableNetwork", f"{DATA}:census", 128, 3, "Adam", {}, f"{MODELS}:constant"
     ),
-    "plain-sgd": Task(
-        f"{MODELS}:narrow_mlp", f"{TINY}:clothes", 128, 4, "SGD", {"lr": 0.1}, f"{MODELS}:stairs"
+    "cnn-adam": Task(f"{TINY}:cnn", f"{TINY}:clothes", 128, 1, "Adam", {}, f"{MODELS}:stairs"),
+    "lstm-sgd": Task(
+        *(f"{MODELS}:Lstm", f"{TINY}:plays", 32, 3, "SGD", {"lr": 0.3, "momentum": 0.9}),
+        loss=TOKEN_LOSS,
     ),
     "encoder": Task(
         *(f"{MODELS}:full_tagger", f"{DATA}:punctuation", 16, 2, "AdamW", {"lr": 5e-5}),

@@ -157,6 +157,7 @@ class World:
     num_steps: float = 0.0  # of the whole run on one machine, or 0 if that is unknown
     can_scale_steps: bool = True  # whether the optimizer suits scaled timed rounds
     max_load: float | None = None  # of such a round, if it has been measured; see `cost.drift`
+    max_batch_factor: float | None = None  # of all agents' batches; see `cost.noise_scale`
     has_only_gpus: bool = False  # whether work on the CPU runs beside the steps
 
     @property

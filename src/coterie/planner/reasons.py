@@ -10,6 +10,7 @@ from coterie.planner.cost.drift import is_drift_binding, max_job_steps
 from coterie.planner.cost.goodput import ideal_samples_per_s, world_for
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
+from coterie.planner.cost.timed_rounds import max_total_batch
 from coterie.planner.listing import format_names, format_shares
 from coterie.planner.partition.batch_shares import (
     balanced_step_s,
@@ -37,7 +38,7 @@ def reasons(
     if len(chosen.members) > 1 and (strategy.has_local_steps or strategy.pack is not None):
         yield from _compare_every_step(feasible, chosen)
     yield _explain_shares(world, chosen)
-    yield from _explain_drift(world)
+    yield from _explain_limits(world)
     yield from _explain_data(world, chosen)
     yield from _explain_errors(world, chosen)
     yield from _explain_server(world, chosen)
@@ -64,7 +65,7 @@ def _describe_choice(world: World, chosen: PricedStrategy, lead: str) -> str:
     )
 
 
-def _explain_drift(world: World) -> Iterator[str]:
+def _explain_limits(world: World) -> Iterator[str]:
     num_agents = len(world.devices)
     if num_agents < 2 or not world.allows_timed:
         return
@@ -75,6 +76,11 @@ def _explain_drift(world: World) -> Iterator[str]:
         yield (
             "To keep the quality, the measured drift limits a round of local steps on "
             f"{num_agents} agents to {num_samples:,.0f} samples."
+        )
+    elif max_total_batch(world) < num_agents * world.batch:
+        yield (
+            "To keep the quality, the gradient noise that is known so far limits the sum of the "
+            f"batch sizes to {max_total_batch(world):,.0f}."
         )
 
 

@@ -31,6 +31,13 @@ def can_scale_steps(optimizer: Optimizer) -> bool:
     return isinstance(optimizer, SGD | Adam)
 
 
+def momentum_steps(optimizer: Optimizer) -> float:
+    """Return the number of independent gradients that have as little noise as the momentum."""
+    group = optimizer.param_groups[0]
+    momentum = float(group["betas"][0] if "betas" in group else group["momentum"])
+    return (1 + momentum) / max(1e-3, 1 - momentum)
+
+
 @contextmanager
 def scaled_step(optimizer: Optimizer, scale: StepScale) -> Iterator[None]:
     """Scale the gradients, and change the optimizer's settings for one step.

@@ -21,7 +21,7 @@ from coterie.sync.exchange import SyncResult
 from coterie.sync.groups import Pipeline
 from coterie.sync.strategy import Memories, Strategy
 from coterie.transport.control.messages import RoundReport
-from coterie.transport.control.timed_messages import TrainedEpoch
+from coterie.transport.control.timed_messages import DriftReport, TrainedEpoch
 from coterie.types import Layout, StepContext
 
 NUM_KEPT_SHARES = 4  # the agents of one process are rarely more rounds apart
@@ -258,7 +258,7 @@ class PendingReport:
     digest_s: float = 0.0
     realign_s: float = 0.0
     norms: UpdateNorms | None = None
-    drift: tuple[float, float] | None = None  # see RoundReport
+    drift: DriftReport | None = None
     edits_gradients: bool = False  # see RoundReport
     compute_timings: list[ComputeTiming] = field(default_factory=list)
     excess_cost: float = 0.0  # see RoundReport

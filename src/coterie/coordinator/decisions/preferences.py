@@ -10,7 +10,7 @@ from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.drift import is_drift_binding
 from coterie.planner.cost.goodput import predict, shares_for
 from coterie.planner.cost.memory import with_strategy_memory
-from coterie.planner.cost.timed_rounds import keeps_quality
+from coterie.planner.cost.timed_rounds import keeps_quality, max_total_batch
 from coterie.planner.decide import best_on_all_devices, find_refusal
 from coterie.planner.listing import format_names
 from coterie.sync.parser import parse
@@ -89,15 +89,16 @@ def prefer_common_steps(decision: Decision) -> Decision:
 
 
 def prefer_same_agents(decision: Decision, layout: Layout, current: Option) -> Decision:
-    """Keep the agents of a plan that the drift limits, unless another part of them gains much.
+    """Keep the agents of a plan that its quality limits, unless another part of them gains much.
 
-    That limit is noisy, and the group would wait for every returning agent to receive the state.
+    The limits are noisy, and the group would wait for every returning agent to receive the state.
     """
     world = decision.world
     best = decision.chosen
     names = {device.name for device in world.devices}
     is_other_part = best.shares.keys() not in (names, current.shares.keys())
-    if not (is_other_part and names >= current.shares.keys() and is_drift_binding(world)):
+    is_limited = is_drift_binding(world) or max_total_batch(world) < len(names) * world.batch
+    if not (is_other_part and is_limited and names >= current.shares.keys()):
         return decision
     same = best_on_all_devices(world.subset(tuple(current.shares)), layout)
     if same is None or best.goodput_per_s >= (1 + MIN_REGROUPING_GAIN) * same.goodput_per_s:

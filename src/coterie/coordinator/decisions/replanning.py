@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from coterie.config.support import unsupported
-from coterie.coordinator.decisions.drift_limits import DRIFT_CAUSE, exceeds_drift_limit
 from coterie.coordinator.decisions.guesses import guessed_agents, unsafe_guesses, withdraw_guesses
 from coterie.coordinator.decisions.measurements import (
     awaits_more_jumps,
@@ -28,6 +27,7 @@ from coterie.coordinator.decisions.preferences import (
     prefer_same_agents,
     refine_first_decision,
 )
+from coterie.coordinator.decisions.quality_limits import exceeded_limit, relaxed_limit
 from coterie.coordinator.decisions.script_steps import known_script_steps
 from coterie.coordinator.decisions.script_strategies import (
     advise_declaration,
@@ -457,12 +457,12 @@ def check_plan(run: Run) -> None:
     if run.job.deterministic or run.needs_stable_shares:
         return
     reprobe_left_out(run)
-    if exceeds_drift_limit(run):
-        planning.replan_cause = DRIFT_CAUSE
+    if cause := exceeded_limit(run):
+        planning.replan_cause = cause
     elif _have_steps_replaced_guesses(run):
         planning.replan_cause = "real steps have replaced the assumed speeds"
     elif would_gain(run, planning.plan):
-        planning.replan_cause = "measured speeds changed"
+        planning.replan_cause = relaxed_limit(run) or "measured speeds changed"
 
 
 def _have_steps_replaced_guesses(run: Run) -> bool:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from coterie.coordinator.decisions.drift_limits import is_plan_unsafe, limit_queues, record_drift
 from coterie.coordinator.decisions.measurements import record_exchange
+from coterie.coordinator.decisions.quality_limits import is_plan_unsafe, limit_queues, record_round
 from coterie.coordinator.decisions.replanning import announce_approximation
 from coterie.coordinator.rounds.compare_weights import (
     is_check_due,
@@ -160,7 +160,7 @@ def end_round(run: Run, is_last: bool = False) -> Steps:
         progress.ledger.finalize()  # Every agent holds the round, so no failure can undo it.
         log_final(run)
     record_exchange(run, min(report.background_s for report in queues.reports.values()))
-    record_drift(run, queues.reports.values())
+    record_round(run, queues.reports.values())
     if queues.num_waiting and not is_last:  # Otherwise no steps have hidden the exchange.
         queues.pause_s = min(report.exchange_s for report in queues.reports.values())
     ended = [name for name, queue in queues.by_agent.items() if is_last or queue.is_closed]

@@ -8,6 +8,7 @@ from coterie.leases import EpochPart
 from coterie.planner.cost.bandit import Bandit
 from coterie.planner.cost.drift import DriftMeter
 from coterie.planner.cost.member_trust import Exclusion, UpdateStats
+from coterie.planner.cost.noise_scale import NoiseMeter
 from coterie.planner.cost.round_errors import FluctuationMeter, PredictionErrors
 from coterie.planner.cost.speed_update import OnlineRegression
 from coterie.planner.cost.statistical_efficiency import EfficiencyTracker
@@ -126,6 +127,7 @@ class Measurements:
         # The statistical efficiency of strategies, from the losses.
         self.efficiency = EfficiencyTracker()
         self.drift = DriftMeter()
+        self.noise = NoiseMeter()
 
     @property
     def sync_overhead_s(self) -> float:

@@ -209,7 +209,9 @@ class Run(BaseRun):
             can_scale_steps=all(m.ready.can_scale_steps for m in members if m.ready),
             has_only_gpus=all(m.hello.device != "cpu" for m in members),
         )
-        return self.with_drift_limit(with_run_length(world, self.job.until, self.job.has_patience))
+        return self.with_quality_limits(
+            with_run_length(world, self.job.until, self.job.has_patience)
+        )
 
     @property
     def learning_rate(self) -> float:
@@ -217,10 +219,12 @@ class Run(BaseRun):
         rate = self.progress.learning_rate
         return 1.0 if rate is None else rate
 
-    def with_drift_limit(self, world: World) -> World:
-        """Return a world with the largest load that the measured drift allows now."""
+    def with_quality_limits(self, world: World) -> World:
+        """Return a world with the largest load and batch that the measurements allow now."""
         step = self.progress.ledger.num_steps
-        return replace(world, max_load=self.measurements.drift.max_load(self.learning_rate, step))
+        max_load = self.measurements.drift.max_load(self.learning_rate, step)
+        max_batch_factor = self.measurements.noise.max_batch_factor(step)
+        return replace(world, max_load=max_load, max_batch_factor=max_batch_factor)
 
     def keeps_samples(self, name: str) -> bool:
         """Return whether local steps lease an agent mostly the samples that it has received."""

@@ -51,6 +51,11 @@ def max_job_steps(world: World, num_agents: float) -> float:
     return min(longest, world.max_load / load_of(num_agents, 1.0))
 
 
+def relaxation(measured_step: float, step: float) -> float:
+    """Return the factor by which an old limit rises, so that local steps get another try."""
+    return math.sqrt(max(1.0, step / measured_step))
+
+
 def is_drift_binding(world: World) -> bool:
     """Return whether the drift limits the rounds of all devices more than the run's length does."""
     return max_job_steps(world, len(world.devices)) < world.run_steps / MIN_ROUNDS
@@ -78,10 +83,10 @@ class DriftMeter:
         """Record a round of several agents, which has ended at this step of the job."""
         # The noise of the mean itself matters too, and is the larger part for few agents.
         cost = drift * (num_agents + 1) / (num_agents - 1)
-        relaxation = self._relaxation(step)
+        relaxed = relaxation(self._step, step)
         self._drift = SMOOTHING * self._drift + cost
-        self._exposure = SMOOTHING * relaxation * self._exposure + abs(loss) * load * rate
-        self._max_exposure *= MAX_LOAD_GROWTH * relaxation
+        self._exposure = SMOOTHING * relaxed * self._exposure + abs(loss) * load * rate
+        self._max_exposure *= MAX_LOAD_GROWTH * relaxed
         if self._drift > 0 and self._exposure > 0:
             self._max_exposure = min(self._max_exposure, MAX_DRIFT * self._exposure / self._drift)
         self._step = max(MIN_AGE_STEPS, step)
@@ -91,12 +96,8 @@ class DriftMeter:
         """Return the largest load at this learning rate, or None if no limit is known."""
         if rate <= 0:
             return None
-        load = self._max_exposure / rate * self._relaxation(step)
+        load = self._max_exposure / rate * relaxation(self._step, step)
         return load if math.isfinite(load) else None
-
-    def _relaxation(self, step: float) -> float:
-        """Exact steps measure nothing, so an old limit rises until local steps get another try."""
-        return math.sqrt(max(1.0, step / self._step))
 
     @property
     def trusted_load(self) -> float:

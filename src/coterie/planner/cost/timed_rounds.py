@@ -23,12 +23,13 @@ from coterie.planner.cost.communication import (
 from coterie.planner.cost.drift import MIN_ROUND_STEPS, MIN_ROUNDS, max_job_steps
 from coterie.planner.cost.round_errors import round_kind, time_factor
 from coterie.planner.cost.statistical_efficiency import conservative_efficiency
-from coterie.world import FIRST_SYNC_OVERHEAD_S, Option
+from coterie.world import FIRST_SYNC_OVERHEAD_S, Option, World
 
 MIN_ROUND_S = 0.1  # The coordinator takes part in every round.
 NUM_TALLIES = 2  # which precede the updates
 MIN_RUN_STEPS = MIN_ROUNDS * MIN_ROUND_STEPS
 PROGRESS_COST_AT_LIMIT = 0.02  # Among plans that are about as fast, this favours less drift.
+MIN_BATCH_LIMIT = 1.4  # Unequal agents' batches cannot add up to exactly the job's.
 AGENTS_COST = 0.01  # This leaves out an agent that would add drift, but hardly any speed.
 
 
@@ -76,10 +77,21 @@ def predict_timed(profile: StrategyProfile, cohort: Cohort) -> Option:
 
 
 def keeps_quality(profile: StrategyProfile, cohort: Cohort) -> bool:
-    """Return whether these scaled rounds and batches stay within the limit of the drift."""
-    if cohort.num_members < 2 or cohort.batch + cohort.num_members <= cohort.world.batch:
-        return False  # Smaller batches than the job's would add noise to every step.
+    """Return whether these scaled rounds and batches stay within the measured limits."""
+    world = cohort.world
+    rounding = cohort.num_members - 1
+    if cohort.num_members < 2 or cohort.batch + rounding < world.batch:
+        return False  # A smaller batch than the job's would add noise to every step.
+    if cohort.batch - rounding > max_total_batch(world):
+        return False
     return profile.steps_per_sync * cohort.batch <= _max_samples(cohort)
+
+
+def max_total_batch(world: World) -> float:
+    """Return the largest sum of the agents' batch sizes that the gradient's noise allows."""
+    if world.max_batch_factor is None:
+        return math.inf
+    return max(MIN_BATCH_LIMIT, world.max_batch_factor) * world.batch
 
 
 def _max_samples(cohort: Cohort) -> float:

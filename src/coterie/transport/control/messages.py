@@ -42,7 +42,7 @@ from coterie.transport.control.message_base import (
 from coterie.transport.control.message_base import WireMessage as WireMessage
 from coterie.transport.control.script_barriers import ScriptBarriers
 from coterie.transport.control.step_losses import StepPart
-from coterie.transport.control.timed_messages import TrainedEpoch
+from coterie.transport.control.timed_messages import DriftReport, TrainedEpoch
 
 CHUNK_BYTES = 1 << 16  # small enough for a slow link to send between two heartbeats
 MAX_CHUNK_BYTES = 1 << 20
@@ -295,8 +295,7 @@ class RoundReport(WireMessage):
     regroup_gap_s: NonNegative = 0.0  # between the commits before and after a change of membership
     # For the last round: |own|², |agreed|², own·agreed, own samples, and their share of the weight.
     norms: tuple[float, float, float, float, float] | None = None
-    # Of a scaled timed round: the agent's drift, and the sum of gain² · job steps over its steps.
-    drift: tuple[float, NonNegative] | None = None
+    drift: DriftReport | None = None  # of a scaled timed round
     compute_timings: tuple[tuple[Count, Count, NonNegative], ...] = ()  # latest (samples, steps, s)
     cores: NonNegative | None = None  # cores at full clock that the machine grants now, if known
     digest: int | None = None  # a digest of the state after the last round, if requested

@@ -96,6 +96,14 @@ class QueueProgress(WireMessage):
     has_failed: bool = False  # whether its values are not finite
 
 
+class DriftReport(NamedTuple):
+    """What an agent has measured in a scaled round. See `planner.cost.drift`."""
+
+    drift: float
+    load: NonNegative  # the sum of gain² · job steps over its steps
+    num_gradients: NonNegative  # whose noise its update averages, through steps and momentum
+
+
 class TrainedEpoch(NamedTuple):
     """What all agents have trained of one epoch in a round."""
 
