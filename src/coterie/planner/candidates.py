@@ -19,6 +19,7 @@ from itertools import islice, product
 from coterie.leases import MIN_MEMBER_SAMPLES
 from coterie.planner.cost.drift import MIN_ROUND_STEPS
 from coterie.planner.cost.goodput import solo_samples_per_s
+from coterie.planner.cost.timed_rounds import max_total_batch
 from coterie.planner.partition.fast_link_groups import Groups, find_fast_link_groups, probe_time_s
 from coterie.sync import recipes
 from coterie.sync.codecs import ChunkTopK, ErrorFeedback, Int4, Int8
@@ -97,7 +98,8 @@ def _strategies_for(world: World, step_counts: tuple[int, ...]) -> tuple[Strateg
 def _own_batches(world: World) -> tuple[int, ...]:
     """Return the batch sizes of the fastest agent, from an equal share up to the job's batch."""
     sizes = {world.batch * eighths // 8 for eighths in BATCH_EIGHTHS}
-    sizes |= {world.batch // len(world.devices)}
+    sizes.add(world.batch // len(world.devices))
+    sizes.add(min(world.batch, max_total_batch(world) / len(world.devices)))
     smallest = min(MIN_MEMBER_SAMPLES, world.batch)
     return tuple(sorted({max(smallest, int(size)) for size in sizes}))
 

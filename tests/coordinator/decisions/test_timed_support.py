@@ -21,10 +21,10 @@ def notices(h):
     return [event["text"] for event in h.events_of("note") if "held-out loss" in event["text"]]
 
 
-def test_a_long_run_gets_full_batches_without_a_notice(harness):
+def test_a_long_run_begins_with_twice_its_batch_and_without_a_notice(harness):
     h = first_plan(harness)
     assert h.run.planning.is_timed
-    assert h.run.planning.plan.shares == dict.fromkeys("abc", BATCH)
+    assert h.run.planning.plan.shares == dict.fromkeys("abc", 2 * BATCH // 3)
     assert not notices(h)
 
 
@@ -40,9 +40,9 @@ def test_some_jobs_never_get_timed_rounds(harness, settings):
 
 
 def test_a_higher_loss_of_fixed_rounds_is_announced_once(harness):
-    h = harness(strategy="auto", until={"epochs": 150})
+    h = harness(strategy="auto", until={"epochs": 150}, agents={"local": 3, "use_all": True})
     h.num_train = 3_200
-    h.bytes_per_s |= {frozenset(pair): 30.0 for pair in ("ab", "ac", "bc")}
+    h.bytes_per_s |= {frozenset(pair): 100.0 for pair in ("ab", "ac", "bc")}
     for name in h.names:
         h.send_hello(name)
         h.send(name, h.task_ready())

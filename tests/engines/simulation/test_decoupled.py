@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -186,9 +187,10 @@ def test_rounds_take_as_long_as_predicted(strategy: str) -> None:
 
 
 def auto_far_apart(faults: list[Fault]) -> Played:
-    """Members that are far apart, with epochs of 20 steps."""
+    """Members that are far apart, with epochs of 20 steps, in a job that needs fixed rounds."""
     where = replace(far_apart(0.1), batch=3)
-    return on(where, "auto", 2.0, faults, batch=3, agents={"use_all": True})
+    with patch("coterie.coordinator.decisions.replanning.allows_timed", return_value=False):
+        return on(where, "auto", 2.0, faults, batch=3, agents={"use_all": True})
 
 
 @cache

@@ -10,6 +10,7 @@ from torch.utils.data import TensorDataset
 
 from coterie.agents.group.drift_probe import DriftProbe
 from coterie.engines.simulation.faults import Fault
+from coterie.planner.cost.drift import MIN_ROUNDS
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.log.audit import audit
 from coterie.sync.parser import parse
@@ -31,10 +32,11 @@ LOW_ADAM = partial(torch.optim.AdamW, lr=4e-3)
 HIGH_SGD = partial(torch.optim.SGD, lr=0.1)
 
 
-def regression(optimizer):
+def regression(optimizer, noise):
     generator = torch.Generator().manual_seed(0)
     inputs = torch.randn(NUM_STEPS * BATCH + 500, NUM_FEATURES, generator=generator)
-    targets = inputs.sum(1, keepdim=True) + torch.randn(len(inputs), 1, generator=generator)
+    targets = inputs.sum(1, keepdim=True)
+    targets += noise * torch.randn(len(inputs), 1, generator=generator)
     train = TensorDataset(inputs[500:], targets[500:])
     test = TensorDataset(inputs[:500], targets[:500])
     model = partial(nn.Linear, NUM_FEATURES, 1)
@@ -49,9 +51,9 @@ def gpus(names, latency_s=0.01):
     return World(devices, links, BATCH, NUM_STEPS * BATCH)
 
 
-def train(optimizer, world, faults=(), resume=None, **settings):
+def train(optimizer, world, faults=(), resume=None, noise=1.0, **settings):
     given = job(**{"strategy": "auto", "batch": BATCH, "until": {"epochs": 1}} | settings)
-    return simulate(given, regression(optimizer), world, faults, resume)
+    return simulate(given, regression(optimizer, noise), world, faults, resume)
 
 
 def loss_of(result):
@@ -62,15 +64,25 @@ def plans(result):
     return [event["chosen"] for event in of_kind(result, "decision")]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("optimizer", [LOW_SGD, LOW_ADAM], ids=["sgd", "adam"])
-def test_a_rate_that_is_too_low_gets_larger_batches_and_the_loss_of_one_machine(optimizer):
+def test_a_rate_that_is_too_low_gets_local_steps_and_the_loss_of_one_machine(optimizer):
     result = train(optimizer, gpus("abcd"))
     assert loss_of(result) <= 1.02 * loss_of(train(optimizer, gpus("a")))
-    assert sum(plans(result)[-1]["shares"].values()) >= 3 * BATCH
+    assert all(parse(plan["strategy"]).is_scaled for plan in plans(result))
     assert len({each.digest() for each in final_workers(result)}) == 1
     assert audit(result.events).is_exact
 
 
+@pytest.mark.smoke
+@pytest.mark.parametrize(("noise", "grows"), [(0.0, False), (30.0, True)])
+def test_the_batch_grows_only_if_the_gradients_are_mostly_noise(noise, grows):
+    result = train(LOW_SGD, gpus("abcd"), noise=noise)
+    largest = max(sum(plan["shares"].values()) for plan in plans(result))
+    assert (largest > 2 * BATCH) == grows
+
+
+@pytest.mark.smoke
 def test_a_high_rate_gets_local_steps_only_once_it_has_decayed():
     result = train(HIGH_SGD, gpus("abcd"))
     assert loss_of(result) <= 1.02 * loss_of(train(HIGH_SGD, gpus("a")))
@@ -81,10 +93,13 @@ def test_a_high_rate_gets_local_steps_only_once_it_has_decayed():
     assert audit(result.events).is_exact
 
 
+@pytest.mark.slow
 def test_agents_wait_instead_of_drifting_apart_while_a_link_is_slow():
     faults = [Fault("a", 5.0, kind="narrow", factor=1e7)]
     result = train(LOW_SGD, gpus("ab"), faults, agents={"use_all": True})
-    assert max(event["num_steps"] for event in of_kind(result, "work")) <= 8
+    round_samples = NUM_STEPS * BATCH / MIN_ROUNDS
+    # Each of the two agents may hold its part of two rounds.
+    assert max(event["num_samples"] for event in of_kind(result, "work")) <= round_samples + BATCH
 
 
 @pytest.mark.slow

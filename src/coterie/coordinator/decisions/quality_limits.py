@@ -60,8 +60,9 @@ def limit_queues(run: Run) -> None:
     load = _shortest_load(run)
     max_load = min(run.measurements.drift.trusted_load, world.max_load or math.inf)
     for_drift = gain * math.sqrt(max_load / load)
-    # A gain below 1 would waste samples, so a new plan has to do the rest.
-    for_noise = max(1.0, gain * (world.max_batch_factor or 1.0) * world.batch / batch)
+    for_noise = gain * (world.max_batch_factor or 1.0) * world.batch / batch
+    # A part of the margin remains, which makes up for the low gain of the first rounds.
+    for_noise = max(for_noise, math.sqrt(gain))
     queues.gain = min(gain, for_drift, for_noise)
 
 

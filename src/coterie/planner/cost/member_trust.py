@@ -57,7 +57,9 @@ class UpdateStats:
         self._norms.append(math.sqrt(norms.own_sq))
         self._alignments.append(norms.dot_product - norms.weight_fraction * norms.own_sq)
         norm_product = math.sqrt(norms.own_sq * norms.agreed_sq)
-        self._products.append(norm_product)
+        weight = norms.weight_fraction
+        others_sq = norms.agreed_sq - 2 * weight * norms.dot_product + weight**2 * norms.own_sq
+        self._products.append(math.sqrt(norms.own_sq * max(0.0, others_sq)))
         self.cosine = norms.dot_product / norm_product if norm_product > 0 else 0.0
         self.norm_ratio = math.sqrt(norms.own_sq / norms.agreed_sq) if norms.agreed_sq > 0 else 0.0
 
