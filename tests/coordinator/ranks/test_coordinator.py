@@ -7,6 +7,7 @@ import pytest
 from coterie.coordinator.ranks.coordinator import RanksCoordinator
 from coterie.launch.start.choose_trainer import script_job
 from coterie.transport.control import messages
+from coterie.transport.control.admission import REVOKED
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.rank_messages import (
     RankExit,
@@ -297,6 +298,33 @@ def test_two_machines_with_the_same_private_address_test_their_link():
     cluster.wait(3)
     probes = {n: {*m.endpoints} for n, m in cluster.sent if isinstance(m, messages.ProbeHosts)}
     assert probes == {HOME: {"mac", "pc"}, "mac": {HOME, "pc"}, "pc": {HOME, "mac"}}
+
+
+def test_a_test_of_links_reveals_no_key_of_a_store():
+    cluster = Cluster()
+    cluster.report(HOME, store_endpoint=f"{HOME}:1#0a0b")
+    cluster.wait(3)
+    cluster.report("pc", exits={1: CUT_OFF})
+    cluster.wait(3)
+    probes = {n: m.endpoints for n, m in cluster.sent if isinstance(m, messages.ProbeHosts)}
+    assert probes["pc"] == {HOME: f"{HOME}:1"}
+
+
+@pytest.mark.parametrize("exits", [{}, {1: DONE}])
+def test_the_ranks_get_another_store_once_a_machine_is_revoked(exits):
+    cluster = Cluster()
+    cluster.report("pc", exits=exits)
+    del cluster.statuses["pc"]
+    cluster.coordinator.reject("pc", REVOKED, cluster.now_s)
+    for _ in range(10):  # The agent has not yet learnt that its ranks must end.
+        cluster.now_s += 0.5
+        cluster.report(HOME)
+        cluster.coordinator.tick(cluster.now_s)
+    assert cluster.run.attempt is None
+    cluster.report(HOME, attempt=0, store_endpoint=f"{HOME}:1#0c0d")
+    cluster.wait(1)
+    assert cluster.ranks == {HOME: [0, 1]}
+    assert cluster.orders[HOME].store_endpoint == f"{HOME}:1#0c0d"
 
 
 def test_running_ranks_say_which_silent_agent_they_wait_for():

@@ -3,6 +3,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch.distributed as dist
 
 from coterie.launch.start.choose_trainer import script_job
 from coterie.scripts.ranks import agent, rank_main
@@ -10,7 +11,8 @@ from coterie.scripts.ranks.contract import RunAccess
 from coterie.transport.connection.locator import Locator
 from coterie.transport.control import messages
 from coterie.transport.control.keys import CoordinatorKeys
-from coterie.transport.control.rank_messages import RankOrder, RankSlot, RankStatus
+from coterie.transport.control.rank_messages import RankOrder, RankSlot
+from coterie.transport.data.address_store import AddressStore
 
 OLD, NEW, OWN = "192.0.2.1", "192.0.2.2", "192.0.2.9"
 SLOT = RankSlot(rank=1, local_rank=0, local_world_size=1, node=1)
@@ -59,8 +61,9 @@ def test_gloo_ranks_end_when_the_first_machine_moves(
     )
     for each in (order, None, order, messages.Stop(reason="done")):
         orders.put(each)
-    status = RankStatus(speed=1, store_endpoint=f"{OWN}:1")
-    monkeypatch.setattr(agent.RankHosting, "first_status", lambda _: status)
+    store = SimpleNamespace(endpoint=f"{OWN}:1")
+    monkeypatch.setattr(agent, "AddressStoreServer", lambda _: store)
+    monkeypatch.setattr(agent, "measure_flops", lambda *_: 1.0)
     monkeypatch.setattr(agent, "RankProcess", BlockedRank)
     monkeypatch.setattr(agent, "address_towards", lambda _: OWN)
     hello = messages.Hello.model_construct(name="laptop", device="cpu", endpoint=f"{OWN}:0")
@@ -68,6 +71,21 @@ def test_gloo_ranks_end_when_the_first_machine_moves(
     hosting = agent.RankHosting(make_job(encrypt), hello, access=access)
     agent.RankAgent(hosting, client).run()
     assert [end.fault for end in sent[-1].exits.values()] == faults
+
+
+def test_a_machine_that_has_left_has_no_key_to_the_next_attempts_store(monkeypatch):
+    sent = []
+    orders = iter([RankOrder(attempt=1), RankOrder(attempt=0), messages.Stop(reason="done")])
+    inbox = SimpleNamespace(get=lambda _: next(orders))
+    client = SimpleNamespace(inbox=inbox, num_connections=1, send=sent.append, send_and_wait=None)
+    monkeypatch.setattr(agent, "measure_flops", lambda *_: 1.0)
+    hello = messages.Hello.model_construct(name="desk", device="cpu", endpoint="127.0.0.1:0")
+    agent.RankAgent(agent.RankHosting(make_job(), hello), client).run()
+    first, running, idle = (status.store_endpoint for status in sent)
+    assert first == running
+    AddressStore(idle).set("rank 0", b"here")
+    with pytest.raises(dist.DistNetworkError, match="another key"):
+        AddressStore(first).get("rank 0")
 
 
 def test_a_rank_does_not_report_outages_as_output_of_the_script(monkeypatch, capsys):

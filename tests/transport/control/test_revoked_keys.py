@@ -2,17 +2,20 @@
 
 import asyncio
 import socket
+import time
 from contextlib import closing
 
 import pytest
 
 from coterie.transport.control import paired_keys
 from coterie.transport.control.admission import REVOKED, Admission
-from coterie.transport.control.channel import ControlClient, ControlServer, make_identity
+from coterie.transport.control.channel import ControlClient, ControlServer, Inbox, make_identity
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import Heartbeat
+from coterie.transport.control.run_port import RunPort
 from coterie.transport.data.calls import CallAnswerer, CallLost, CallServer
+from coterie.transport.data.relay import RelayServer, ServerTransport
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.endpoint import FetchError
@@ -114,3 +117,38 @@ def test_a_replica_or_stage_gets_no_more_requests():
 
     asyncio.run(call())
     assert seen == [b"first"]
+
+
+def test_the_coordinator_evicts_an_agent_that_has_fallen_silent(monkeypatch):
+    key = pair("ann")
+    with (
+        closing(server := ControlServer("127.0.0.1:0", KEYS)),
+        closing(ControlClient(server.endpoint, key, identity := make_identity("ann"))),
+    ):
+        while server.receive() is None:
+            time.sleep(0.01)
+        monkeypatch.setattr(RunPort, "receive", lambda _: None)
+        assert server.receive() is None
+        PairingStore().revoke("ann")
+        sender, message = server.receive()
+        assert (sender, str(message), server.receive()) == (identity.encode(), REVOKED, None)
+
+
+def test_an_open_connection_to_the_parameter_server_carries_nothing_more():
+    key, other_key = pair("ann"), pair("bob")
+    with (
+        closing(server := RelayServer([KEYS.join_key.agent_public], Inbox())),
+        closing(ann := ServerTransport(server.address, key, "ann", Inbox())),
+        closing(bob := ServerTransport(server.address, other_key, "bob", Inbox())),
+    ):
+        for peer in (ann, bob):
+            peer.send_message("hub", "update", b"first")
+            assert server.receive_message("update") == (peer.me, b"first")
+        PairingStore().revoke("ann")
+        before_bytes = ann.received_bytes
+        server.send_message("ann", "weights", bytes(10_000))
+        ann.send_message("hub", "update", b"second")
+        time.sleep(0.2)
+        bob.send_message("hub", "update", b"second")
+        assert server.receive_message("update") == ("bob", b"second")
+        assert ann.received_bytes < before_bytes + 10_000

@@ -78,3 +78,17 @@ def test_a_waiting_client_needs_no_further_request_to_get_its_value() -> None:
             time.sleep(0.001)
         writer.set("key", b"value")
         assert value.result() == b"value"
+
+
+def test_an_earlier_key_opens_nothing_after_a_renewal() -> None:
+    server = AddressStoreServer(HERE)
+    connected = AddressStore(earlier := server.endpoint, timedelta(seconds=30))
+    connected.set("ann", b"here")
+    server.renew()
+    current = AddressStore(server.endpoint)
+    assert not current.check(["ann"])
+    current.set("bob", b"here")
+    with pytest.raises(dist.DistStoreError):
+        connected.wait(["bob"], 10 * SOON)
+    with pytest.raises(dist.DistNetworkError, match="another key"):
+        AddressStore(earlier).set("bob", b"elsewhere")

@@ -29,12 +29,14 @@ EARLY_S = 30.0  # Ranks that have trained for no longer than this are cheap to s
 
 
 def settle_files(run: RanksRun) -> bool:
-    """Return whether every machine has the files that earlier attempts have written."""
+    """Return whether all earlier ranks have ended, and every machine has their files."""
     if not (run.num_attempts or run.is_resumed):
         return True
+    # An agent that has ended its ranks also reports the new key of its address store.
+    if any(status.attempt for status in run.statuses.values()):
+        return False
     others = [name for name in run.statuses if not run.is_local(name)]
-    is_running = any(status.attempt for status in run.statuses.values())
-    return not (others and is_running) and run.exchange_files(run.num_attempts, others)
+    return run.exchange_files(run.num_attempts, others)
 
 
 def start_attempt(run: RanksRun, cause: str) -> None:

@@ -47,7 +47,8 @@ def record_dials(run: RanksRun, name: str, message: messages.HostReachability) -
 
 def _request_dials(run: RanksRun) -> None:
     run.dials.until_s = run.now_s + RESPONSE_S
-    stores = {name: status.store_endpoint for name, status in run.statuses.items()}
+    # A store's key goes only to the ranks that use it.
+    stores = {name: each.store_endpoint.partition("#")[0] for name, each in run.statuses.items()}
     # Machines behind different routers can have the same private address.
     members = run.membership.members
     hosts = {name: (host_of(each), members[name].hello.machine_id) for name, each in stores.items()}

@@ -29,6 +29,7 @@ from coterie.machine.processes.child_process import MAX_RESTARTS
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.log import events
 from coterie.transport.control import messages
+from coterie.transport.control.admission import REVOKED
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.rank_messages import (
@@ -114,10 +115,14 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             known.pop(name, None)
         if run.membership.members.pop(name, None) and not run.is_done:
             run.outbox.log(events.Agent(member=name, state="lost", reason=reason))
-        has_work = attempt and set(attempt.ranks.get(name, ())) - attempt.exits.keys()
-        if attempt and reason == messages.LeaveRequest.REASON:
+        if attempt is None:
+            return
+        ranks = set(attempt.ranks.get(name, ()))
+        if reason != REVOKED:  # A machine has the attempt's keys even after its ranks have ended.
+            ranks -= attempt.exits.keys()
+        if reason == messages.LeaveRequest.REASON:
             attempt.dismissed_agents.add(name)
-        if attempt and has_work and name not in attempt.lost_agents:
+        if ranks and name not in attempt.lost_agents:
             attempt.lost_agents.append(name)
 
     def tick(self, now_s: float) -> None:

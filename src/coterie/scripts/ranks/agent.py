@@ -85,8 +85,8 @@ class RankHosting:
             return self.staging_folder.with_name(KEPT_FOLDER)
         return Path.cwd() / f".coterie-{KEPT_FOLDER}" / self.job.name
 
-    def first_status(self) -> RankStatus:
-        """Measure the agent's speed, unless the job states it, and open its address store."""
+    def first_status(self, store_endpoint: str) -> RankStatus:
+        """Describe the agent, and measure its speed unless the job states it."""
         agents = self.job.agents
         name = self.hello.name
         if agents.speeds and name in (names := agents.names or ()):
@@ -101,7 +101,7 @@ class RankHosting:
             empty_cache()
         return RankStatus(
             speed=speed,
-            store_endpoint=AddressStoreServer(host_of(self.hello.endpoint)).endpoint,
+            store_endpoint=store_endpoint,
             gpus=visible_gpus() if self.device == "cuda" else (),
             rank_bytes=used_bytes("cpu") if self.device == "cpu" else GPU_CONTEXT_BYTES,
         )
@@ -156,7 +156,8 @@ class RankAgent:
     def __init__(self, hosting: RankHosting, client: ControlClient) -> None:
         self._hosting = hosting
         self._client = client
-        self._status = hosting.first_status()
+        self._store = AddressStoreServer(host_of(hosting.hello.endpoint))
+        self._status = hosting.first_status(self._store.endpoint)
         self._order = RankOrder(attempt=0)
         self._ranks: list[RankProcess] = []
         self._pinned: set[str] = set()  # see _pinned_addresses
@@ -209,7 +210,8 @@ class RankAgent:
             self._hosting = replace(hosting, hello=hello, access=access)
             self._num_connections = client.num_connections
             if address != host_of(hosting.hello.endpoint):
-                self._update(store_endpoint=AddressStoreServer(address).endpoint)
+                self._store = AddressStoreServer(address)
+                self._update(store_endpoint=self._store.endpoint)
             elif self._pinned and self._pinned.isdisjoint(_addresses_of(host_of(client.endpoint))):
                 self._fail_ranks(RUN_HAS_MOVED)
 
@@ -223,6 +225,9 @@ class RankAgent:
         if order.attempt != earlier.attempt:
             self._end_ranks()
             self._settle_files(order.restart_name)
+            if not order.attempt:  # The next attempt may lack a machine that has this one's key.
+                self._store.renew()
+                self._update(store_endpoint=self._store.endpoint)
             self._update(attempt=order.attempt, exits={}, places={}, progress=None, stop_reason="")
             try:
                 self._start_ranks(order)

@@ -56,6 +56,10 @@ class Admission:
         """Check whether a client's public key, in Z85, is known."""
         return self._origin(key) is not None
 
+    def is_paired(self, key: bytes) -> bool:
+        """Check whether a key is that of a paired machine, and may thus be revoked."""
+        return self._origin(key) not in (key, None)
+
     def _origin(self, key: bytes) -> bytes | None:
         """Return the run's key that a client's key is or stands for, or None."""
         if key in self.join_keys or key in (self.guest_key, self.own_key):

@@ -449,7 +449,7 @@ class ControlServer:
         self.endpoint = self.port_forwarder.endpoint  # host:port
         self.has_workspace = False  # see `ProbeResponse`
         self._names = AgentNames()
-        self._revoked: set[bytes] = set()  # the identities of which the coordinator has been told
+        self._paired_keys: dict[bytes, bytes] = {}  # by identity
 
     def wait(self, timeout_s: float, wakeup: socket.socket) -> None:
         """Wait for a message, for a byte on `wakeup`, or for the timeout."""
@@ -462,7 +462,7 @@ class ControlServer:
         """Return the next sender and its message or `BadMessage`, or None if none waits."""
         while True:
             if (received := self._port.receive()) is None:
-                return None
+                return self._find_revoked()
             identity, *frames = (frame.bytes for frame in received)
             key = sender_key(received[-1])
             if response := self._respond_before_joining(frames[0], key):
@@ -472,9 +472,8 @@ class ControlServer:
             if not refusal:
                 break
             self.refuse(identity, refusal)
-            if refusal == REVOKED and identity not in self._revoked:
-                self._revoked.add(identity)
-                return identity, BadMessage(refusal)  # The coordinator then evicts that agent.
+        if self._admission.is_paired(key):
+            self._paired_keys[identity] = key
         try:
             message = decode_from_agent(frames)
         except BadMessage as error:
@@ -485,6 +484,15 @@ class ControlServer:
             if not refusal:
                 self._names.record(hello.name, hello.machine_id)
         return identity, BadMessage(refusal) if refusal else message
+
+    def _find_revoked(self) -> tuple[bytes, BadMessage] | None:
+        """Have the coordinator evict an agent whose pairing has ended, even if it is silent."""
+        for identity, key in self._paired_keys.items():
+            if not self._admission.is_known(key):
+                del self._paired_keys[identity]
+                self.refuse(identity, REVOKED)
+                return identity, BadMessage(REVOKED)
+        return None
 
     def _respond_before_joining(self, request: bytes, key: bytes) -> list[bytes]:
         """Return the response to a request that the coordinator does not see, or no frames."""

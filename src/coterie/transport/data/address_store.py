@@ -22,7 +22,12 @@ from coterie.machine.network.addresses import format_host_port
 from coterie.transport.connection import tcp
 from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.handshake import Handshake, HandshakeMonitor
-from coterie.transport.connection.sockets import admit_keys, make_socket, use_client_keys
+from coterie.transport.connection.sockets import (
+    admit_keys,
+    make_socket,
+    sender_key,
+    use_client_keys,
+)
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 
 STORE = Channel("", max_frame_bytes=1 << 20, unresponsive_s=60.0)
@@ -51,23 +56,41 @@ class AddressStoreServer:
 
     def __init__(self, address: str) -> None:
         keys = CoordinatorKeys.make()
+        self._key = keys.join_key
+        self._admitted = self._key.agent_public
         self._values: dict[bytes, bytes] = {}
         self._waiting: dict[bytes, Request] = {}  # by client, each has one open request
+        self._lock = threading.Lock()
         context: zmq.Context[Any] = zmq.Context()  # Each context has one authenticator.
-        self._authenticator = admit_keys(context, keys.join_key.agent_public.__eq__)
+        self._authenticator = admit_keys(context, lambda key: key == self._admitted)
         self._socket = _make_socket(context, zmq.ROUTER)
         self._socket.curve_server = True
         self._socket.curve_secretkey = keys.server_secret
         self._socket.ipv6 = ":" in address
         self._socket.bind(f"tcp://{format_host_port(address, '*')}")
         port = self._socket.last_endpoint.decode().rpartition(":")[2]
-        self.endpoint = f"{format_host_port(address, port)}#{keys.join_key.text().encode().hex()}"
+        self._address = format_host_port(address, port)
         threading.Thread(target=self._serve, daemon=True).start()
+
+    @property
+    def endpoint(self) -> str:
+        """The address and the present key, for `AddressStore`."""
+        return f"{self._address}#{self._key.text().encode().hex()}"
+
+    def renew(self) -> None:
+        """Forget all values and replace the key, which a machine that has left may still hold."""
+        with self._lock:
+            self._key = JoinKey.for_same_server(self._key)
+            self._admitted = self._key.agent_public
+            self._values.clear()
+            self._waiting.clear()
 
     def _serve(self) -> None:
         while True:
-            match self._socket.recv_multipart():
-                case [client, number, operation, *arguments]:
+            frames = self._socket.recv_multipart(copy=False)
+            with self._lock:
+                if len(frames) >= 3 and sender_key(frames[-1]) == self._admitted:
+                    client, number, operation, *arguments = (frame.bytes for frame in frames)
                     self._waiting.pop(client, None)
                     self._waiting[client] = number, operation, arguments
                     self._answer_all()

@@ -180,6 +180,8 @@ class PeerToPeerTransport:
         for nccl_group in filter(None, self._nccl_groups.values()):
             nccl_group.abort()
         self._nccl_groups = {}
+        if self._nccl_store is not None:
+            self._nccl_store.renew()
         membership, self._membership = self._membership, None
         for group in list(membership.groups.values()) if membership else ():
             group.close()

@@ -22,7 +22,7 @@ from coterie.transport.connection.channels import RELAY
 from coterie.transport.connection.dialer import TICK_S, Dialer
 from coterie.transport.connection.handshake import Handshake
 from coterie.transport.connection.locator import Locator
-from coterie.transport.connection.sockets import Listener
+from coterie.transport.connection.sockets import Listener, sender_key
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import Inbox
 from coterie.transport.control.encoding import BadMessage
@@ -228,7 +228,7 @@ class ServerTransport(RelayCollectives):
                 for event in dialer.update():
                     self._on_handshake(event)
             self._clear_wakeup()
-            for frames in _receive_frames(dialer.socket):
+            for frames, _ in _receive_frames(dialer.socket):
                 self._on_frames(frames)
             while self._is_connected and (chunk := self._next_chunk()) is not None:
                 self._send(chunk)
@@ -312,8 +312,9 @@ class RelayServer(Mailbox):
         self._num_rejected = 0
         self._peers: dict[str, _PeerQueue] = {}
         _, secret = zmq.curve_keypair()
-        admission = Admission(frozenset(agent_keys))
-        self._listener = Listener(zmq.Context(), RELAY, secret, admission.is_known)
+        self._admission = Admission(frozenset(agent_keys))
+        self._keys: dict[str, bytes] = {}  # by name, because a pairing may end during a connection
+        self._listener = Listener(zmq.Context(), RELAY, secret, self._admission.is_known)
         self._router: zmq.Socket[bytes] = self._listener.socket
         self.address = self._listener.address  # host:port#key, for `ServerTransport`
         self._thread = threading.Thread(target=self._serve, daemon=True)
@@ -331,9 +332,12 @@ class RelayServer(Mailbox):
         while not self._is_closing:
             poller.poll(_POLL_MS)
             self._clear_wakeup()
-            for identity, *frames in _receive_frames(self._router):
+            for (identity, *frames), key in _receive_frames(self._router):
+                if not self._admission.is_known(key):
+                    continue
                 self.received_bytes += sum(map(len, frames))
                 origin = identity.decode(errors="replace")
+                self._keys[origin] = key
                 try:
                     self._route(origin, self._checked_chunk(identity, origin, frames))
                 except BadMessage as error:
@@ -392,17 +396,22 @@ class RelayServer(Mailbox):
         self._on_chunk(MessageChunk(PEER_JOINED, name, message_id=session))
 
     def _send(self, name: str, chunk: MessageChunk) -> None:
+        if not self._admission.is_known(self._keys[name]):
+            return
         frames = chunk.frames()
         self._router.send_multipart([name.encode(), *frames])
         self.sent_bytes += sum(map(len, frames))
 
 
-def _receive_frames(sock: zmq.Socket[bytes]) -> Iterator[list[bytes]]:
+def _receive_frames(sock: zmq.Socket[bytes]) -> Iterator[tuple[list[bytes], bytes]]:
+    """Yield the frames of each waiting message, and on the relay's side the sender's key."""
     for _ in range(_RECEIVE_BATCH):
         try:
-            yield sock.recv_multipart(zmq.NOBLOCK)
+            frames = sock.recv_multipart(zmq.NOBLOCK, copy=False)
         except zmq.Again:
             return
+        key = sender_key(frames[-1]) if sock.type == zmq.ROUTER else b""
+        yield [frame.bytes for frame in frames], key
 
 
 def split_address(address: str) -> tuple[str, bytes]:
