@@ -294,7 +294,7 @@ VARIABLES = {
         "caches. Set it for `submit` and `join`.",
         "COTERIE_MEASUREMENTS": "The folder in which measurements and the digests of data files "
         "are kept for later runs, or `off`. The default is `~/.cache/coterie/measurements`.",
-        "COTERIE_OBSERVE_WRITES": "With `off`, a machine that has joined a pool runs its jobs "
+        "COTERIE_OBSERVE_WRITES": "With `off`, a joined machine runs queued jobs and real ranks "
         "without the [filter that observes their files](limits.md#differences-from-a-direct-run), "
         "so that they can use `sudo`.",
         "COTERIE_IMAGE_CACHE": "The size limit of the [prepared images](../guides/input.md#images) "

@@ -3,6 +3,7 @@
 import pytest
 
 from coterie.runs.log.event_log import read
+from tests.support.paused_pool import until
 from tests.support.private_network import CODE, private_network
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -38,14 +39,20 @@ def net():
     return model
 """
 PARTS = """
-import os, pathlib, pyarrow.dataset, torch.distributed as dist
+import os, pathlib, posix, pyarrow.dataset, socket, torch.distributed as dist
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 os.makedirs("parts", exist_ok=True)
 pathlib.Path(f"parts/{rank}.csv").write_text(f"y\\n{rank + 1}\\n")
+if rank == 0:
+    pathlib.Path("errors.csv").write_text("Record-4711")
 dist.barrier()
 total = sum(pyarrow.dataset.dataset("parts", format="csv").to_table()["y"].to_pylist())
 pathlib.Path(f"sum-{rank}.txt").write_text(str(total))
+dist.barrier()
+if rank == 1:  # Coterie does not fetch files for this function, unlike for `os.listdir`.
+    is_here = "errors.csv" in posix.listdir()
+    pathlib.Path("report.txt").write_text(f"{socket.gethostname()} {is_here}")
 dist.barrier()
 """
 SCRIPT = """
@@ -143,7 +150,20 @@ def test_native_code_finds_the_files_of_other_ranks_or_the_run_stops(hosts, opti
     joined.wait()
     if option == "--share-data":
         assert (owner.folder / "sum-1.txt").read_text() == "3"
+        assert not (laptop.folder / "errors.csv").exists()
     else:
         assert "on laptop may have read parts/0.csv" in run.output
         assert not (laptop.folder / "parts/0.csv").exists()
         assert (owner.folder / "parts/0.csv").read_text() == "y\n1\n"
+
+
+def test_native_code_in_a_queued_script_gets_only_the_files_that_it_reads(hosts):
+    owner, laptop = hosts
+    (owner.folder / "parts.py").write_text(PARTS)
+    code = owner.start("pool").await_output(CODE)[1]
+    laptop.start("join", code, "--stay", "--accept-code").await_output("Paired")
+    until(lambda: "laptop" in owner.run("queue"))
+    owner.run("submit", "--input", ".", "run", "--agents", 2, *OPTIONS[-2:], "parts.py")
+    owner.run("wait")
+    assert (owner.folder / "sum-1.txt").read_text() == "3"
+    assert (owner.folder / "report.txt").read_text() == "laptop False"

@@ -241,6 +241,14 @@ def test_a_run_fails_if_native_code_reads_a_file_that_cannot_arrive(tmp_path, ru
     assert contents(run.laptop) == ({} if cause == "withheld" else {"out/a": "y\n1"})
 
 
+@pytest.mark.parametrize(("library", "is_reader"), [("./reader.so", True), ("libc.so.6", False)])
+def test_a_library_of_ctypes_counts_as_native_code(run, library, is_reader):
+    share(run, model="weights")
+    with run.rank("laptop"):
+        sys.audit("ctypes.dlopen", library)
+    assert bool(contents(run.laptop)) == is_reader
+
+
 def test_a_checkpoint_replaces_its_placeholder(run):
     run.hub.shares_data = False
     with run.rank("laptop"):

@@ -255,6 +255,13 @@ def test_without_the_filter_a_subprocess_counts_as_unobserved(observe, code, is_
 
 
 @pytest.mark.processes
+def test_without_the_filter_a_library_of_ctypes_counts_as_unobserved(observe):
+    code = "import sys; [sys.audit('ctypes.dlopen', each) for each in ('./reader.so', 'libc.so')]"
+    _, found = observe(sys.executable, "-c", code, has_listener=False)
+    assert found.unobserved_packages == ["reader.so"]
+
+
+@pytest.mark.processes
 def test_the_writes_of_any_program_are_observed(observe):
     script = """
         echo 1 > ~/a; cp ~/a ~/b.tmp; mv ~/b.tmp ~/b; echo 1 > ~/scratch; rm ~/scratch

@@ -7,7 +7,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -18,7 +18,8 @@ from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles, stam
 from coterie.scripts.folder_scan import FolderScan
 from coterie.scripts.folder_sync import FolderSync
 from coterie.scripts.ranks.contract import SnapshotSettings
-from coterie.scripts.ranks.files.requests import FileRequestServer, fetch_files
+from coterie.scripts.ranks.files.read_filter import ReadFilter, filter_reads
+from coterie.scripts.ranks.files.requests import FileRequestServer
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.scripts.ranks.restore.earlier_files import EarlierFiles
 from coterie.scripts.ranks.restore.quiet import QuietScript
@@ -27,6 +28,7 @@ from coterie.scripts.saved_state import mark_saved_state
 from coterie.scripts.saving import await_checkpoint
 from coterie.scripts.write_watcher import WriteWatcher, unwatched
 from coterie.transport.fetch.client import FetchClient
+from coterie.transport.fetch.file_requests import fetch_files
 
 
 @dataclass(frozen=True)
@@ -38,16 +40,24 @@ class AgentFolder:
     withholds_data: bool = False  # whether only the state of training may reach other machines
 
     @contextmanager
-    def for_ranks(self) -> Iterator[tuple[WrittenFiles | None, str]]:
-        """Yield the ranks' records and the address for their barriers. Then send the last files."""
+    def for_ranks(self) -> Iterator[tuple[WrittenFiles | None, str, ReadFilter | None]]:
+        """Yield the ranks' records, their requests' address and their filter. Then send files."""
         if self.connect is None:
-            yield self._local_files(), ""
+            yield self._local_files(), "", None
             return
-        with closing(sync := FolderSync(self.connect(), Path.cwd())):
+        with closing(sync := FolderSync(self.connect(), Path.cwd())), ExitStack() as stack:
             before_leaving.append(sync.close)
+            server = stack.enter_context(closing(FileRequestServer(sync.pass_barrier, sync.read)))
+            read_filter = None
+            if sync.files.is_joined:
+                read_filter = stack.enter_context(filter_reads(sync.files, server.address))
+            if read_filter is not None:
+                sync.files.has_filter = True
+                # The script may have begun with shared batches, and asked for all files then.
+                for name in sync.files.readers.all():
+                    sync.files.readers.drop(name)
             sync.start()
-            with closing(FileRequestServer(sync.pass_barrier, sync.read)) as server:
-                yield sync.files, server.address
+            yield sync.files, server.address, read_filter
 
     def watch_script(
         self, is_main: Callable[[], bool], is_resumed: bool, name: str

@@ -1,7 +1,7 @@
 """Brings other machines' files to a joined machine, but only those that its script reads.
 
-Python announces a read, so most files wait for that. Native code and other programs do not, so a
-machine gets a file in advance if they may read it.
+Python announces a read, so most files wait for that. Native code and other programs do not. Unless
+the seccomp filter holds their calls, a machine gets a file in advance if they may read it.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import psutil
 from coterie.errors import CoterieError
 from coterie.runs.folder.offered_files import Offered
 from coterie.runs.folder.written_files import (
+    NATIVE_READER,
     folder_of,
     is_within,
     key_of,
     stamp_of,
     with_folders,
 )
-from coterie.scripts.outdated_files import NATIVE_READER
 from coterie.transport.fetch import shared_folder as shared
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.download import Download
@@ -138,7 +138,8 @@ class FolderFetch:
             renamed = by_stamp.get(f"{entry.num_bytes} {entry.mtime_ns}")
             name = entry.name if stamp_of(files.project / entry.name) else renamed
             if not entry.is_withheld:
-                if name or entry.is_native or entry.name.endswith(suffixes):
+                is_for_native_code = entry.is_native or entry.name.endswith(suffixes)
+                if name or (is_for_native_code and not files.has_filter):
                     wanted[entry.name] = None
             elif name and stamp_of(files.project / name).startswith(f"{entry.num_bytes} "):
                 wanted[entry.name] = describe(files.project / name)

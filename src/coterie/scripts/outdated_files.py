@@ -12,9 +12,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie.machine.files.read_watch import ReadWatch
-from coterie.runs.folder.written_files import PLACEHOLDER_NS, WrittenFiles, is_placeholder
-
-NATIVE_READER = "/native"  # names the record of a script that may read any file unseen
+from coterie.runs.folder.written_files import (
+    NATIVE_READER,
+    PLACEHOLDER_NS,
+    WrittenFiles,
+    is_placeholder,
+)
 
 
 class OutdatedFiles:
@@ -52,7 +55,7 @@ class OutdatedFiles:
                 continue
             path = files.project / name
             # A workspace would send a placeholder home.
-            if not offer.own_stamp and has_reader and not files.is_workspace:
+            if not offer.own_stamp and (has_reader or files.has_filter) and not files.is_workspace:
                 _create_placeholder(path)
             if self._watch.add(str(path)):
                 versions[name] = offer.version

@@ -2,7 +2,8 @@
 
 A script uses a file if it opens, checks, renames or deletes it, or lists its folder. A file that
 this machine may not get appears in checks and listings all the same, and reading it is an error.
-A script that runs another program, or imports native code that may read files, uses all of them.
+Without the seccomp filter, a script uses all files if it runs another program, or loads native code
+that may read files.
 """
 
 from __future__ import annotations
@@ -17,9 +18,14 @@ from pathlib import PurePosixPath
 from typing import Any
 
 from coterie.errors import TrainingError
-from coterie.machine.dependencies.native_packages import has_unseen_readers, may_read_unseen
+from coterie.machine.dependencies.native_packages import (
+    has_unseen_readers,
+    may_library_read_unseen,
+    may_read_unseen,
+)
 from coterie.runs.folder.offered_files import Offered
 from coterie.runs.folder.written_files import (
+    NATIVE_READER,
     Record,
     WrittenFiles,
     folder_of,
@@ -28,7 +34,6 @@ from coterie.runs.folder.written_files import (
     with_folders,
 )
 from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
-from coterie.scripts.outdated_files import NATIVE_READER
 from coterie.scripts.ranks.restore.earlier_files import DirectoryEntries
 from coterie.scripts.write_watcher import is_unwatched, unwatched
 
@@ -67,25 +72,33 @@ class ReadOnDemand:
             Calls.LIST_ENTRIES: self._list_entries,
             Calls.DELETE: self._delete,
             Calls.MOVE: self._move,
-            Calls.RUN_PROGRAM: self._run_program,
-            Calls.START_PROCESS: self._start_process,
             # These events cover the functions that a library has imported by their names.
             "open": lambda file, _, flags: self._use(file, is_read=not flags & os.O_WRONLY),
-            "import": self._on_import,
             "os.scandir": self._list,
             "os.link": lambda source, *_: self._use(source, is_read=True),
             "sqlite3.connect": lambda file: self._use(file, is_read=True),
-            **dict.fromkeys(("subprocess.Popen", "os.posix_spawn"), self._on_program),
         }
+        if not self._files.has_filter:
+            handlers |= {
+                Calls.RUN_PROGRAM: self._run_program,
+                Calls.START_PROCESS: self._start_process,
+                "import": self._on_import,
+                "ctypes.dlopen": self._on_library,
+                **dict.fromkeys(("subprocess.Popen", "os.posix_spawn"), self._on_program),
+            }
         return intercept(Policy.FETCH, handlers)
 
     def provide_for_imported(self) -> None:
         """Fetch the files for the native code that this process had imported before `install`."""
-        if has_unseen_readers():
+        if not self._files.has_filter and has_unseen_readers():
             self._provide_for_native_code()
 
     def _on_import(self, module: str, file: str | None, *_: object) -> None:
         if file and may_read_unseen(module):  # Only the event of a native module has a file.
+            self._provide_for_native_code()
+
+    def _on_library(self, path: object) -> None:
+        if may_library_read_unseen(path):
             self._provide_for_native_code()
 
     def _provide_for_native_code(self) -> None:
@@ -220,6 +233,8 @@ class ReadOnDemand:
 
 def explains(files: WrittenFiles, error: BaseException) -> bool:
     """Return whether an error names an offered file, and then fetch such files in advance."""
+    if files.has_filter:
+        return False
     text = str(error)
     with unwatched():
         offers = files.offered.all().items()

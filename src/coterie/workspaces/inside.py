@@ -11,12 +11,11 @@ from pydantic import BaseModel
 
 from coterie.machine.files.own_status import OWN_CALL_DESCRIPTOR
 from coterie.machine.files.written_paths import report_writes
-from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
+from coterie.runs.folder.written_files import REPORTING_FILE, WORKSPACE_VARIABLE
 from coterie.workspaces.arguments import pattern_of
 from coterie.workspaces.startup import sitecustomize
 
 LOCATION_FILE = "location.json"
-REPORTING_FILE = "reporting"  # appears once the writes of all programs are observed
 EXIT_CANNOT_RUN = sitecustomize.EXIT_CANNOT_RUN
 NEEDS_INPUTS = (
     "Coterie cannot see on this machine which files the job uses. Declare them with --input."

@@ -17,10 +17,9 @@ from coterie.machine.dependencies.native_packages import OBSERVED_PACKAGES
 from coterie.machine.files.shared_reads import open_shared
 from coterie.machine.files.written_paths import Read
 from coterie.machine.host.identity import config_folder
-from coterie.runs.folder.written_files import key_of, stamp_of
+from coterie.runs.folder.written_files import REPORTING_FILE, key_of, stamp_of
 from coterie.transport.fetch.files import block_hash
 from coterie.workspaces import roles, tree
-from coterie.workspaces.inside import REPORTING_FILE
 from coterie.workspaces.messages import Findings, is_valid_name
 from coterie.workspaces.startup import sitecustomize as log
 from coterie.workspaces.unfinished import UnfinishedFiles

@@ -37,6 +37,7 @@ from coterie.runs.folder.written_files import (
 )
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.endpoint import FetchError
+from coterie.transport.fetch.held_reads import LentReads
 from coterie.workspaces import messages, overlay, roles
 from coterie.workspaces.inside import EXIT_CANNOT_RUN, LOCATION_FILE, Location
 from coterie.workspaces.messages import Admission, Application, Status, Terms, content_digest
@@ -255,6 +256,7 @@ class WorkspaceSession:
                 observer.on_interrupt,
                 # A command gets its SIGTERM from a process that has the filter.
                 is_signalled=lambda: self.is_leaving and self._kind != "command",
+                hold=LentReads(self.own_folder).hold if admission.has_reads else None,
             )
             listener = self._resources.enter_context(listening)
         self._observer = observer

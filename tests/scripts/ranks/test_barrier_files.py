@@ -18,10 +18,11 @@ from coterie.errors import CoterieError
 from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
 from coterie.scripts import folder_scan
 from coterie.scripts.ranks.files.barriers import wait_for_files
-from coterie.scripts.ranks.files.requests import FileRequest, FileRequestServer
+from coterie.scripts.ranks.files.requests import FileRequestServer
 from coterie.scripts.write_watcher import WriteWatcher, unwatched
 from coterie.transport.fetch import shared_folder
 from coterie.transport.fetch.endpoint import ProviderUnavailable
+from coterie.transport.fetch.file_requests import FileRequest
 from tests.support.two_folders import NAMES, TwoFolders, contents
 
 NUM_SEEDS = 200

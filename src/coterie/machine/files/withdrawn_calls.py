@@ -32,7 +32,7 @@ class HarmlessCauses:
         if now_s > self._checked_s + CHECK_S:
             self._check(now_s)
         if thread not in self._processes:
-            process = _process_of(thread)
+            process = process_of(thread)
             self._processes[thread] = process
             self._faults.setdefault(process, 0)
 
@@ -57,7 +57,8 @@ class HarmlessCauses:
         self._with_timer.intersection_update(self._faults)
 
 
-def _process_of(thread: int) -> int:
+def process_of(thread: int) -> int:
+    """Return the ID of the process to which a thread belongs."""
     with suppress(OSError, IndexError), open(f"/proc/{thread}/status", "rb") as status:
         return int(status.read().rpartition(b"\nTgid:")[2].split()[0])
     return thread

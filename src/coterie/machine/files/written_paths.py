@@ -28,6 +28,8 @@ from coterie.machine.files.own_status import OWN_CALL_DESCRIPTOR
 from coterie.machine.files.withdrawn_calls import HarmlessCauses
 
 Read = Literal["open", "check", "list", "connect"]
+# To enter a folder is to open it without reading it yet. To move is to be the source of a rename.
+Use = Read | Literal["enter", "move", "write"]
 
 
 class _Call(NamedTuple):
@@ -39,6 +41,13 @@ class _Call(NamedTuple):
     read: Read | None = None  # is set if the call never writes
     skipped_flags: int = 0
     has_flags_in_memory: bool = False
+    source: _Call | None = None  # of a rename
+
+
+class _Access(NamedTuple):
+    path: str  # is absolute, or "" if it is hidden
+    use: Use
+    flags: int = 0
 
 
 class _Processor(NamedTuple):
@@ -52,7 +61,9 @@ class _Processor(NamedTuple):
 
 OBSERVE_VARIABLE = "COTERIE_OBSERVE_WRITES"
 _OPEN_AT = _Call(1, 0, 2)
-_RENAME_AT = _LINK_AT = _Call(3, 2)
+_RENAME = _Call(1, source=_Call(0))
+_RENAME_AT = _Call(3, 2, source=_Call(1, 0))
+_LINK_AT = _Call(3, 2)
 _SYMLINK_AT = _Call(2, 1)
 _EXECUTE = _Call(0, read="open")
 _CHECK = _Call(0, read="check")
@@ -72,7 +83,7 @@ _PROCESSORS = {
         317,
         13,
         62,
-        {2: _Call(0, None, 1), 85: _Call(0), 82: _Call(1), 86: _Call(1), 88: _Call(1)}
+        {2: _Call(0, None, 1), 85: _Call(0), 82: _RENAME, 86: _Call(1), 88: _Call(1)}
         | {257: _OPEN_AT, 264: _RENAME_AT, 316: _RENAME_AT, 265: _LINK_AT, 266: _SYMLINK_AT}
         | {4: _CHECK, 21: _CHECK, 80: _CHECK, 269: _CHECK_AT, 439: _CHECK_AT}
         | {59: _EXECUTE, 217: _LIST, 262: _STAT_AT, 332: _STATX, 42: _CONNECT}
@@ -114,9 +125,20 @@ _NOTIFICATION = struct.Struct("=QI20x6Q")
 _CALL_OFFSET_BYTES = 16
 _WORKING_FOLDER = -100
 _MAX_PATH_BYTES = 4096
+_HIDDEN = _Access("", "write")
 # It gets an absolute path, or "" if that is hidden, and flags as those of `os.open`.
 OnWrite = Callable[[str, int], object]
 OnRead = Callable[[str, Read, int], object]  # The last argument is the ID of the process.
+# It may return a function for which the call must wait. If that fails, the caller is killed.
+Hold = Callable[[str, Use, int], Callable[[], object] | None]
+
+
+class _Listeners(NamedTuple):
+    on_write: OnWrite
+    on_read: OnRead
+    on_interrupt: Callable[[], object]
+    is_signalled: Callable[[], bool]
+    hold: Hold | None
 
 
 def _processor() -> _Processor | None:
@@ -133,11 +155,12 @@ def listen_for_writes(
     on_read: OnRead,
     on_interrupt: Callable[[], object] = lambda: None,
     is_signalled: Callable[[], bool] = lambda: False,
+    hold: Hold | None = None,
 ) -> Iterator[str]:
     """Yield the address for `report_writes`, or "" if this system cannot report them.
 
     `on_interrupt` is called if a signal may have made a waiting call fail. `is_signalled` returns
-    whether a process without the filter has sent one.
+    whether a process without the filter has sent one. `hold` sees each path before the others do.
     """
     if (processor := _processor()) is None or os.environ.get(OBSERVE_VARIABLE) == "off":
         yield ""
@@ -146,12 +169,18 @@ def listen_for_writes(
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(f"\0{address}")
         server.listen()
-        serve = partial(_serve, processor, on_write, on_read, on_interrupt, is_signalled)
+        listeners = _Listeners(on_write, on_read, on_interrupt, is_signalled, hold)
+        serve = partial(_serve, processor, listeners)
         threading.Thread(target=_accept, args=(server, serve), daemon=True).start()
         try:
             yield address
         finally:
             server.shutdown(socket.SHUT_RDWR)
+
+
+def can_report_writes() -> bool:
+    """Return whether a process that this thread starts could install the filter."""
+    return (processor := _processor()) is not None and _works_without_privileges(processor)
 
 
 def report_writes(address: str, has_reads: bool) -> bool:
@@ -244,14 +273,7 @@ def _accept(server: socket.socket, serve: Callable[[int], None]) -> None:
                     threading.Thread(target=serve, args=(listener,), daemon=True).start()
 
 
-def _serve(
-    processor: _Processor,
-    on_write: OnWrite,
-    on_read: OnRead,
-    on_interrupt: Callable[[], object],
-    is_signalled: Callable[[], bool],
-    listener: int,
-) -> None:
+def _serve(processor: _Processor, listeners: _Listeners, listener: int) -> None:
     """Report each call and let it continue, until no process has the filter any longer."""
     import fcntl
 
@@ -271,28 +293,80 @@ def _serve(
             harmless.see_call(pid, now_s)
             # IDs are consecutive, so a gap is a call that was withdrawn before its response.
             if next_id not in (None, id) and (
-                handlers.may_interrupt(last_call_s) or is_signalled() or not harmless.has_any(now_s)
+                handlers.may_interrupt(last_call_s)
+                or listeners.is_signalled()
+                or not harmless.has_any(now_s)
             ):
-                on_interrupt()
+                listeners.on_interrupt()
             last_call_s = now_s
             number, architecture = struct.unpack_from("iI", data, _CALL_OFFSET_BYTES)
+            accesses = []
             try:
                 if architecture != processor.architecture:
-                    on_write("", 0)
+                    accesses = [_HIDDEN]
                 elif number == processor.sigaction:
                     handlers.see(id, pid, *arguments[:2])
                 elif number == processor.kill:
                     handlers.see_sent(*(ctypes.c_int(each).value for each in arguments[:2]))
                 else:
-                    _report(pid, processor.calls[number], arguments, on_write, on_read)
+                    accesses = _accesses(pid, processor.calls[number], arguments)
             except PermissionError:  # Some systems hide the memory of a daemon.
-                on_write("", 0)
-            except ValueError, OverflowError:
-                continue  # The call has no valid path, and fails.
-            finally:
-                fcntl.ioctl(listener, _RESPOND, struct.pack("QqiI", id, 0, 0, _CONTINUE))
-                next_id = (id + 1) % 2**64
+                accesses = [_HIDDEN]
+            except OSError, ValueError, OverflowError:
+                pass  # The call has no valid path, and fails.
+            _WaitingCall(id, pid, accesses, listeners).answer(listener)
+            next_id = (id + 1) % 2**64
     os.close(listener)
+
+
+class _WaitingCall(NamedTuple):
+    id: int
+    pid: int
+    accesses: Sequence[_Access]
+    listeners: _Listeners
+
+    def answer(self, listener: int) -> None:
+        """Let the call continue. If it is held, other calls pass it, since it may need them."""
+        waits = []
+        if hold := self.listeners.hold:
+            with suppress(OSError, ValueError):  # The path is not valid.
+                holds = [hold(path, use, self.pid) for path, use, _ in self.accesses]
+                waits = [*filter(None, holds)]
+        if waits:
+            arguments = os.dup(listener), waits
+            threading.Thread(target=self._answer_later, args=arguments, daemon=True).start()
+        else:
+            self._release(listener)
+
+    def _answer_later(self, listener: int, waits: Sequence[Callable[[], object]]) -> None:
+        try:
+            for wait in waits:
+                wait()
+        except Exception as error:
+            # Native code could take any error of the call to mean that the file does not exist.
+            with suppress(OSError):
+                group = os.getpgid(self.pid)
+                os.kill(self.pid if group == os.getpgrp() else -group, _SIGKILL)
+            print(error, file=sys.stderr, flush=True)
+        with suppress(OSError):
+            self._release(listener)
+        os.close(listener)
+
+    def _release(self, listener: int) -> None:
+        import fcntl
+
+        try:
+            for path, use, flags in self.accesses:
+                if use == "write":
+                    self.listeners.on_write(path, flags)
+                elif use != "move":
+                    self.listeners.on_read(path, "check" if use == "enter" else use, self.pid)
+        except PermissionError:
+            self.listeners.on_write("", 0)
+        except OSError, ValueError:  # The caller has ended, or its path is not valid.
+            pass
+        finally:
+            fcntl.ioctl(listener, _RESPOND, struct.pack("QqiI", self.id, 0, 0, _CONTINUE))
 
 
 class _SignalHandlers:
@@ -348,23 +422,22 @@ class _SignalHandlers:
             self.can_fail_calls = True
 
 
-def _report(
-    pid: int, call: _Call, arguments: list[int], on_write: OnWrite, on_read: OnRead
-) -> None:
+def _accesses(pid: int, call: _Call, arguments: list[int]) -> list[_Access]:
     if call == _CREATE_RING:
-        on_write("", 0)
-        return
+        return [_HIDDEN]
     if not (path := _path_of(pid, call, arguments)):
-        return
+        return []
     flags = os.O_WRONLY | os.O_TRUNC if call.flags is None else arguments[call.flags]
     if call.has_flags_in_memory:
         flags = int.from_bytes(_read_memory(pid, flags, 8), sys.byteorder)
     if call.read:
-        on_read(path, call.read, pid)
-    elif flags & _WRITING:
-        on_write(path, flags)
-    else:
-        on_read(path, "check" if flags & _NO_CONTENT else "open", pid)
+        return [_Access(path, call.read)]
+    if call.source:
+        source = _Access(_path_of(pid, call.source, arguments), "move")
+        return [source, _Access(path, "write", flags)]
+    if flags & _WRITING:
+        return [_Access(path, "write", flags)]
+    return [_Access(path, "enter" if flags & _NO_CONTENT else "open")]
 
 
 def _read_memory(pid: int, address: int, num_bytes: int) -> bytes:

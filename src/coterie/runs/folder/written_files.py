@@ -42,12 +42,14 @@ SET_ASIDE = "set-aside"
 FILE_TIME_ERROR_NS = 20 * 10**6  # File times lag behind the clock.
 PLACEHOLDER_NS = 400_000_002 * 10**9  # a time in 1982, which every file system can store
 PLACEHOLDER_STAMP = f"0 {PLACEHOLDER_NS}"
+NATIVE_READER = "/native"  # names the record of a script that may read any file unseen
 WORKSPACE_VARIABLE = "COTERIE_VISIT"  # names the folder with the state of a queued job's workspace
 NODE_COPY_VARIABLE = (
     "COTERIE_NODE_COPY"  # names the folder around a direct run's copy of the project
 )
 # A folder that is deleted with the job, for what a lent machine prepares from another user's data.
 JOB_CACHE_VARIABLE = "COTERIE_JOB_CACHE"
+REPORTING_FILE = "reporting"  # appears there once the writes of all programs are observed
 WRITER_FILE = "writer"  # appears there once the files of that machine count as the job's
 # While a restarted script catches up, these functions are replaced by ones that hide its changes.
 _mkdir = os.mkdir
@@ -259,6 +261,7 @@ class WrittenFiles:
         self.is_workspace = WORKSPACE_VARIABLE in os.environ  # All its files are the job's own.
         self.is_joined = self.folder.parent.name == JOINED_FOLDER  # or else the user's own folder
         self.is_replaceable = False  # whether other machines may replace files from before the run
+        self.has_filter = False  # whether native code waits for its files, as Python does
         self.records = RecordStore(self.folder / "written")
         # A name that is here without a record is that of a deleted file.
         self.exchanged = RecordStore(self.folder / "exchanged")

@@ -35,6 +35,7 @@ from coterie.runs.log.event_text import printable
 from coterie.scripts.folder_scan import FolderScan
 from coterie.scripts.ranks.backend.choice import COTERIE, choose_backend, describe_backend
 from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess, SnapshotSettings
+from coterie.scripts.ranks.files.read_filter import INTERRUPTED, ReadFilter
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.scripts.ranks.rank_process import RankProcess, torchrun_environment
 from coterie.scripts.ranks.snapshot_files import SnapshotSender, write_snapshot
@@ -73,6 +74,7 @@ class RankHosting:
     access: RunAccess | None = None  # of a remote agent
     files: WrittenFiles | None = None
     file_requests: str = ""  # see RankSetup
+    read_filter: ReadFilter | None = None
 
     @property
     def device(self) -> str:
@@ -147,6 +149,7 @@ class RankHosting:
             records_folder=self.files.folder if self.files else None,
             exchanges_files=order.exchanges_files,
             file_requests=self.file_requests,
+            read_filter=self.read_filter.address if self.read_filter else None,
         )
 
 
@@ -297,6 +300,10 @@ class RankAgent:
                     files.remember()
 
     def _poll_ranks(self) -> None:
+        if (read_filter := self._hosting.read_filter) and read_filter.interrupted.is_set():
+            read_filter.interrupted.clear()
+            if self._ranks:
+                self._fail_ranks(INTERRUPTED)
         for process in self._ranks:
             for kind, fields in process.poll():
                 self._handle_report(process.rank, kind, fields)

@@ -118,3 +118,4 @@ class RankSetup:
     records_folder: Path | None = None  # see WrittenFiles
     exchanges_files: bool = False  # whether the ranks may work in different folders
     file_requests: str = field(default="", repr=False)  # the address of a `FileRequestServer`
+    read_filter: str | None = None  # see `ReadFilter.address`; it is None without a filter

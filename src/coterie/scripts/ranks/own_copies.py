@@ -16,7 +16,11 @@ from filelock import FileLock
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from coterie.config.project_files import ENVIRONMENT_MARKS, PACKAGE_FOLDERS
-from coterie.machine.dependencies.native_packages import has_unseen_readers, may_read_unseen
+from coterie.machine.dependencies.native_packages import (
+    has_unseen_readers,
+    may_library_read_unseen,
+    may_read_unseen,
+)
 from coterie.machine.dependencies.patching import patched
 from coterie.machine.dependencies.torch_internals import never_compiled
 from coterie.machine.files.content_digests import content_digests, was_changed_since
@@ -125,6 +129,7 @@ class OwnCopyGuard:
         }
         if self._unwatchable:
             handlers["import"] = self._on_import
+            handlers["ctypes.dlopen"] = self._on_library
             handlers[Calls.START_PROCESS] = self._start_process
             handlers |= dict.fromkeys(("subprocess.Popen", "os.system"), self._on_program)
         stack.enter_context(intercept(Policy.RECORD, handlers))
@@ -145,6 +150,9 @@ class OwnCopyGuard:
 
     def _on_import(self, module: str, file: str | None, *_: object) -> None:
         self._has_unseen_reader |= bool(file) and may_read_unseen(module)
+
+    def _on_library(self, path: object) -> None:
+        self._has_unseen_reader |= may_library_read_unseen(path)
 
     def _on_program(self, *_: object) -> None:
         self._has_unseen_reader |= not is_unwatched()

@@ -45,7 +45,7 @@ from coterie.scripts.ranks.backend.install import install_backend
 from coterie.scripts.ranks.contract import RankSetup, RunAccess
 from coterie.scripts.ranks.files.barriers import FileBarrier, wait_for_files
 from coterie.scripts.ranks.files.folder_uses import FolderUses
-from coterie.scripts.ranks.files.requests import FileRequest, fetch_files
+from coterie.scripts.ranks.files.read_filter import announce_listings, install_filter
 from coterie.scripts.ranks.guards import RankGuards
 from coterie.scripts.ranks.link import AgentLink
 from coterie.scripts.ranks.restore.catch_up import SkippingFailed
@@ -63,6 +63,7 @@ from coterie.training.random_state import repeatable
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.rank_messages import Fault
 from coterie.transport.fetch.endpoint import ProviderUnavailable
+from coterie.transport.fetch.file_requests import FileRequest, fetch_files
 
 if TYPE_CHECKING:
     from coterie.transport.fetch.client import FetchClient
@@ -150,6 +151,8 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
     protect_forked_children()
     reuse_freed_memory()
     inherit_backup_models()
+    if setup.read_filter is not None:
+        _lasting.enter_context(announce_listings())
     if setup.records_folder is not None:
         _watch_writes(WrittenFiles(Path.cwd(), setup.records_folder), setup)
     install_backend(setup.network)
@@ -174,6 +177,8 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
                 stack.enter_context(_guard_copies(job, setup, connect, refuse))
         stack.enter_context(repeatable(job.deterministic))
         stack.enter_context(following_training(link, setup.snapshots))
+        if setup.read_filter:  # It comes last, because it slows each access to a file down.
+            install_filter(setup.read_filter)
         yield
 
 
@@ -192,6 +197,7 @@ def _watch_writes(files: WrittenFiles, setup: RankSetup) -> None:
     if setup.job.get("share_data") is False:
         _lasting.enter_context(mark_saved_state(watcher, setup.snapshots.num_steps))
     if files.is_joined:
+        files.has_filter = setup.read_filter is not None
         demand = ReadOnDemand(files, partial(fetch_files, setup.file_requests))
         demand.install()
         demand.provide_for_imported()

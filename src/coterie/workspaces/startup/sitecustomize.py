@@ -48,6 +48,7 @@ UNWATCHED_EVENT = "coterie.unwatched"  # says whether Coterie itself makes the n
 TRIAL_EVENT = "coterie.trial"  # says whether the run would send the samples of a missing file
 FREQUENT_EVENTS = {"builtins.id", "object.__getattr__", "sys._getframe"}
 PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
+SYSTEM_FOLDERS = ("/lib", "/usr/lib", "/System/", os.environ.get("SYSTEMROOT", "C:\\Windows"))
 MAX_READS_IN_FOLDER = 100  # outside the workspace, where a dataset may have millions of files
 # These functions raise no audit event. The file is their second argument.
 NATIVE_WRITERS = {
@@ -222,6 +223,16 @@ class _Watcher:
         elif event == "import" and args[1] and not self._is_standard(args[1]):
             # Only the event of a native module has a file.
             self._record(NATIVE_PACKAGE, args[0].partition(".")[0].lstrip("_"))
+        elif event == "ctypes.dlopen" and isinstance(args[0], str):
+            self._see_library(args[0])
+
+    def _see_library(self, path: str) -> None:
+        """Log the package of a library, unless it is one of the system's."""
+        if "-packages" in path:
+            folder = path.rpartition("-packages")[2][1:].split(os.sep)[0]
+            self._record(NATIVE_PACKAGE, folder.removesuffix(".libs"))
+        elif os.path.dirname(path) and not path.startswith(SYSTEM_FOLDERS):
+            self._record(NATIVE_PACKAGE, os.path.basename(path))
 
     def _is_standard(self, file: str) -> bool:
         return file.startswith(self._standard) and "-packages" not in file
@@ -308,7 +319,8 @@ class _Watcher:
     def _see_command(self, command: Any) -> None:
         arguments = [command] if isinstance(command, (str, bytes, os.PathLike)) else command
         text = " ".join(map(os.fsdecode, arguments))
-        is_helper = " -m coterie." in text or PACKAGE_FOLDER in text
+        # PyTorch's CUDA build looks for a library with `ldconfig` while it is imported.
+        is_helper = " -m coterie." in text or PACKAGE_FOLDER in text or text == "/sbin/ldconfig -p"
         if not is_helper:  # Coterie's processes are observed too, or use none of the job's files.
             self._record(STARTED, text.partition(" ")[0])
         for name in self._names:

@@ -1,4 +1,4 @@
-"""Lets a rank ask its agent to send or fetch files, and wait for that.
+"""Responds to the ranks that ask their agent to send or fetch files.
 
 The agent polls a rank's other reports, which would add a fraction of a second to each request.
 """
@@ -7,23 +7,24 @@ from __future__ import annotations
 
 import json
 import secrets
-import socket
 import socketserver
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 
 from coterie.errors import CoterieError, quoted
 from coterie.scripts.write_watcher import unwatched
 from coterie.transport.fetch.endpoint import ProviderUnavailable
+from coterie.transport.fetch.file_requests import (
+    DONE,
+    LOOPBACK,
+    MAX_LINE_BYTES,
+    REQUEST_TIMEOUT_S,
+)
 
-LOOPBACK = "127.0.0.1"
-DONE = "done"
 MAX_ABSENCE_S = 120.0  # of the run, whose coordinator may be restarting
 RETRY_S = 1.0
-REQUEST_TIMEOUT_S = 60.0
-MAX_LINE_BYTES = 4096
 
 
 class FileRequestServer(socketserver.ThreadingTCPServer):
@@ -72,38 +73,3 @@ class _Handler(socketserver.StreamRequestHandler):
                 if is_late or not isinstance(error, ProviderUnavailable):
                     return quoted(error)
                 time.sleep(RETRY_S)
-
-
-class FileRequest:
-    """A request that a rank has sent to the server at an address."""
-
-    def __init__(self, address: str, fetches: bool, names: Sequence[str] = ()) -> None:
-        port, token = address.split()
-        self._socket = socket.create_connection((LOOPBACK, int(port)), REQUEST_TIMEOUT_S)
-        action = "fetch" if fetches else "send"
-        self._socket.sendall(f"{token} {action}\n{json.dumps(names)}\n".encode())
-        self._is_done = False
-
-    def wait(self, timeout_s: float) -> bool:
-        """Return whether the agent has finished, or raise ConnectionError if it has failed."""
-        if not self._is_done:
-            self._socket.settimeout(timeout_s)
-            try:
-                response = self._socket.recv(MAX_LINE_BYTES).decode(errors="replace")
-            except TimeoutError:
-                return False
-            self._socket.close()
-            if response != DONE:
-                raise ConnectionError(response or "the agent has not responded")
-            self._is_done = True
-        return True
-
-
-def fetch_files(address: str, names: Sequence[str]) -> None:
-    """Wait until the agent at an address has fetched some files."""
-    try:
-        request = FileRequest(address, fetches=True, names=names)
-        while not request.wait(REQUEST_TIMEOUT_S):
-            pass
-    except OSError as error:  # Scripts take an OSError to mean that a file does not exist.
-        raise ProviderUnavailable(f"Cannot fetch {names[0]} from the run: {error}") from None
