@@ -2,26 +2,34 @@
 
 Each dataset is summarised without a cache, again with the cache on disk, and after one label or
 file has changed. A changed file keeps its size and its date. The files have 4 kB each.
+Real ranks compare two copies of the project instead. Their time is the sum of both machines' work.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import chdir
+from contextlib import chdir, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
 from torch.utils.data import TensorDataset
 
 from benchmarks.common.report import Results, make_parser, print_table
+from coterie.config.job import parse_job
+from coterie.coordinator.files.own_copies import CopyChecker
 from coterie.machine.files.records import FOLDER_VARIABLE
 from coterie.runs.contents import differing_parts
+from coterie.runs.folder.written_files import WrittenFiles
+from coterie.scripts.ranks.own_copies import OwnCopyGuard
 from coterie.tasks.datasets.contents.summary import summarize_datasets
+from coterie.transport.fetch.own_copies import ComparedPaths
 
 NUM_ROWS, NUM_COLUMNS, NUM_FILES, NUM_CLASSES, FILE_BYTES = 1_000_000, 10, 50_000, 10, 4096
 CHANGED = 31_337
@@ -90,16 +98,51 @@ def measure(name: str) -> dict[str, Any]:
     return row | {"finds the change": int(bool(is_right))}
 
 
+class Refused(Exception):
+    pass
+
+
+def refuse(reason: str) -> NoReturn:
+    raise Refused(reason)
+
+
+def measure_ranks(owner: Path) -> dict[str, Any]:
+    row: dict[str, Any] = {"dataset": "50,000 files of real ranks"}
+    script = {"path": "train.py", "args": [], "digest": "0" * 64}
+    job = parse_job({"name": "train", "root": str(owner), "script": script})
+    send = partial(CopyChecker(job, time.time).respond, "laptop")
+    files = WrittenFiles(Path.cwd(), Path(".coterie/run"))
+    read_labels = []
+    with tempfile.TemporaryDirectory() as cache:
+        os.environ[FOLDER_VARIABLE] = cache
+        for column, label in (("first, s", 0), ("again, s", 0), ("after a change, s", 1)):
+            if column != "again, s":
+                write_file(CHANGED, label)
+            began_s = time.perf_counter()
+            guard = OwnCopyGuard(ComparedPaths(os.getcwd(), []), send, refuse, files)
+            with suppress(Refused), guard.installed():
+                row[column] = time.perf_counter() - began_s
+                read_labels.append(path_of(CHANGED).read_bytes()[0])
+    return row | {"finds the change": int(read_labels == [0, 0])}
+
+
 def main() -> None:
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--turns", type=int, default=3)
     args = parser.parse_args()
     results = Results(args, [])
     if not args.show:
-        with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            tempfile.TemporaryDirectory() as owner,
+            chdir(folder),
+        ):
             for index in range(NUM_FILES):
                 write_file(index, 0)
+            shutil.copytree("data", Path(owner, "data"))
+            Path(owner, "train.py").touch()
             rows = [measure(name) for _ in range(args.turns) for name in DATASETS]
+            rows += [measure_ranks(Path(owner)) for _ in range(args.turns)]
         results.add(rows)
     print_table("Comparing data", results.measured, "dataset")
 

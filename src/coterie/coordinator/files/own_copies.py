@@ -25,9 +25,8 @@ class CopyChecker:
             return DifferingCopies(paths=()).model_dump_json().encode()
         assert self.job.script is not None
         compared = ComparedPaths(self.job.root, self.job.script.args)
-        paths = {name: os.path.abspath(os.path.join(self.job.root, name)) for name in theirs}
-        paths = {name: path for name, path in paths.items() if compared.name_of(path)}
-        present = [n for n, path in paths.items() if not theirs[n] and os.path.exists(path)]
+        paths = {name: path for name in theirs if (path := compared.path_of(name))}
+        present = [n for n, path in paths.items() if not theirs[n] and os.access(path, os.F_OK)]
         own = content_digests(path for name, path in paths.items() if theirs[name])
         differing = [n for n, path in paths.items() if own.get(path, theirs[n]) != theirs[n]]
         outdated = (name for name in differing if not was_changed_since(paths[name], start_s))

@@ -36,7 +36,11 @@ class ComparedPaths:
     """
 
     def __init__(self, root: str, arguments: Sequence[str]) -> None:
+        self._root = root
         self._prefixes = {os.path.join(os.path.abspath(root), ""): ""}
+        # A dataset has many files in each folder, so a folder is converted only once.
+        self._folder_names: dict[str, str] = {}
+        self._folder_paths: dict[str, str] = {}
         for value in filter(None, (word.rpartition("=")[2] for word in arguments)):
             path = os.path.abspath(os.path.join(root, value))
             if path != os.path.dirname(path):
@@ -54,6 +58,23 @@ class ComparedPaths:
 
     def name_of(self, path: str) -> str:
         """Return the name that an absolute path has on every machine, or "" if it is left out."""
+        folder, _, file = path.rpartition(os.sep)
+        if folder not in self._folder_names:
+            self._folder_names[folder] = self._find_name(folder)
+        if self._folder_names[folder] and file.isascii() and file[:1] not in ("", "."):
+            return f"{self._folder_names[folder]}/{file}"
+        return self._find_name(path)
+
+    def path_of(self, name: str) -> str:
+        """Return the absolute path of a name on this machine, or "" if it is left out."""
+        file = name.rpartition("/")[2]
+        folder = name.removesuffix(file)
+        if folder not in self._folder_paths:
+            self._folder_paths[folder] = os.path.abspath(os.path.join(self._root, folder))
+        path = f"{self._folder_paths[folder].rstrip(os.sep)}{os.sep}{file}"
+        return path if self.name_of(path) else ""
+
+    def _find_name(self, path: str) -> str:
         path += os.sep
         for prefix, name in self._prefixes.items():
             if path.startswith(prefix) and f"{os.sep}." not in path[len(prefix) - 1 :]:

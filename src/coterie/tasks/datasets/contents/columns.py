@@ -12,6 +12,7 @@ import sys
 import uuid
 from array import array
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import chain
 from operator import itemgetter
 from pathlib import PurePath
@@ -88,6 +89,10 @@ def _same_type_columns(items: Sequence[Any], seen: set[int], depth: int) -> Iter
         yield from items
     elif issubclass(kind, tuple):
         yield from _sequence_columns(items, seen, depth + 1)
+    elif kind in (Tensor, np.ndarray) and (joined := _join_small(items)):
+        sizes, values = joined
+        yield sizes
+        yield from _array_columns(values, seen, depth + 1)
     elif kind is not type(None):
         if len(set(map(id, items))) < len(items):  # Rows may share a large object.
             numbers: dict[int, int] = {}
@@ -107,7 +112,8 @@ def _object_columns(items: Sequence[Any], seen: set[int], depth: int) -> Iterato
     elif all(map(file_behind, items)):
         yield [*map(file_behind, items)]
     elif is_array(kind) or hasattr(kind, "__array_interface__"):
-        yield from _many_array_columns(items, seen, depth)
+        for each in items:
+            yield from _array_columns(each, seen, depth)
     elif new := [each for each in items if id(each) not in seen]:
         seen.update(map(id, new))
         yield from _mapping_columns([*map(attributes_of, new)], seen, depth)
@@ -146,21 +152,23 @@ def _sorted_keys(mapping: Any) -> list[Any]:
         return list(mapping)
 
 
-def _many_array_columns(arrays: Sequence[Any], seen: set[int], depth: int) -> Iterator[Column]:
-    kind = type(arrays[0])
-    sizes = [MAX_JOINED_VALUES + 1]
-    if kind is np.ndarray and len({each.dtype for each in arrays}) == 1:
-        sizes = [each.size for each in arrays]
-    elif kind is Tensor and all(each.is_cpu and each.layout == torch.strided for each in arrays):
+def _join_small(arrays: Sequence[Any]) -> tuple[bytes, Any] | None:
+    """Return the sizes and all values of small arrays, or None if they cannot be joined."""
+    if isinstance(arrays[0], Tensor):
         sizes = [*map(Tensor.numel, arrays)]
-    if max(sizes) <= MAX_JOINED_VALUES:
-        yield _layout(sizes)
-        is_tensor = kind is Tensor
-        arrays = [
-            torch.cat([*map(Tensor.flatten, arrays)]) if is_tensor else np.concatenate(arrays, None)
-        ]
-    for each in arrays:
-        yield from _array_columns(each, seen, depth)
+    elif len({each.dtype for each in arrays}) == 1:
+        sizes = [each.size for each in arrays]
+    else:
+        return None
+    if max(sizes) > MAX_JOINED_VALUES:
+        return None
+    if isinstance(arrays[0], np.ndarray):
+        return _layout(sizes), np.concatenate(arrays, None)
+    with suppress(RuntimeError):  # Similar shapes need no call for each tensor.
+        return _layout(sizes), torch.cat(list(arrays)).flatten()
+    with suppress(RuntimeError):  # The devices or the layouts may differ.
+        return _layout(sizes), torch.cat([*map(Tensor.flatten, arrays)])
+    return None
 
 
 def _array_columns(values: Any, seen: set[int], depth: int) -> Iterator[Column]:
