@@ -17,7 +17,7 @@ from coterie.config.job import load_job
 from coterie.coordinator.files.models import ModelOffer
 from coterie.data.pretrained import purposes
 from coterie.data.pretrained.model_files import model_files, small_files
-from coterie.errors import JobError
+from coterie.errors import CoterieError, JobError
 from coterie.launch.jobs.model_kind import check_purpose
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE
 from coterie.runs.folder.overview import delete_run
@@ -178,11 +178,11 @@ def test_a_model_that_own_code_loads_must_keep_its_tokenizer(capsys):
     assert "config.json" not in capsys.readouterr().err
     config.hidden_act = "relu"
     config.save_pretrained("base")
-    coterie.load("run")
-    assert "config.json of the base model base has changed" in capsys.readouterr().err
+    with pytest.raises(CoterieError, match=r"config\.json of the base model base has changed"):
+        coterie.load("run")
     sgd = partial(torch.optim.SGD, lr=0.1)
-    coterie.train(task, sgd, 2, {"steps": 2}, root=".", show=bool, resume="runs/run")
-    assert "changed since the checkpoint" in Path("runs/run/events.jsonl").read_text()
+    with pytest.raises(CoterieError, match=r"since the checkpoint, and differs in config\.json"):
+        coterie.train(task, sgd, 2, {"steps": 2}, root=".", show=bool, resume="runs/run")
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,12 @@ from torch import nn
 import coterie
 from coterie.errors import CheckpointError, CoterieError
 from coterie.runs.contents import differing_parts
-from coterie.tasks.unstored_weights import check_unstored, pin_unstored, summarize_unstored
+from coterie.tasks.unstored_weights import (
+    check_resumed,
+    check_unstored,
+    pin_unstored,
+    summarize_unstored,
+)
 
 BASE = None
 INPUTS = torch.eye(4)
@@ -109,6 +114,19 @@ def test_a_run_neither_opens_nor_resumes_with_another_base():
         train({"steps": 3}, resume=folder)
     with pytest.raises(CheckpointError, match=r"parts\.0\.base\.weight"):
         coterie.load(folder, model=InList)
+
+
+def test_a_script_does_not_resume_with_another_base():
+    def pins(model):
+        return {"processor_files": {}, "unstored_weights": pin_unstored(model)}
+
+    before = pins(InList())
+    model = InList()
+    assert not check_resumed(model, before, pins(model), None)
+    replace_base()
+    model = InList()
+    with pytest.raises(CheckpointError, match=r"parts\.0\.base\.weight"):
+        check_resumed(model, before, pins(model), None)
 
 
 def test_machines_compare_every_value_of_a_base():

@@ -106,22 +106,24 @@ def check_resumed(
 ) -> list[str]:
     """Compare a model's pins with a checkpoint's, and return warnings or raise CheckpointError.
 
-    A script has no `compute`, so it is unknown which tensors it reads.
+    A script has no `compute`, so it is taken to read all its parameters.
     """
-    warnings = []
     files = now["processor_files"]
     if changed := [n for n, old in before["processor_files"].items() if files.get(n, old) != old]:
-        warnings.append(
+        raise CheckpointError(
             "The base model has changed since the checkpoint, and differs in "
             f"{', '.join(changed)}. Restore it, or start a new run."
         )
     # The initial values are compared first, because training itself may change such tensors.
     pinned = before["unstored_weights"]
     if compute and pinned != now["unstored_weights"]:
-        warnings.append(check_unstored(model, pinned, compute))
-    elif changed := changed_tensors(pinned, now["unstored_weights"]):
-        warnings.append(CHANGED_IN_SCRIPT.format(join_some(changed, ", ")))
-    return [*filter(None, warnings)]
+        return [*filter(None, [check_unstored(model, pinned, compute)])]
+    if not (changed := changed_tensors(pinned, now["unstored_weights"])):
+        return []
+    tensors = _unstored(model)
+    if parameters := [name for name in changed if isinstance(tensors.get(name), nn.Parameter)]:
+        raise CheckpointError(CHANGED.format(join_some(parameters, ", ")))
+    return [CHANGED_IN_SCRIPT.format(join_some(changed, ", "))]
 
 
 class _Reads(TorchFunctionMode):

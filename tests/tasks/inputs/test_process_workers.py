@@ -23,6 +23,7 @@ import pytest
 import torch
 from torch.utils.data import ConcatDataset, Subset, default_collate
 
+from coterie.errors import JobError
 from coterie.machine.processes import isolated_fork, written_pages
 from coterie.machine.processes.parent_process import is_alive
 from coterie.tasks.datasets.passes import Streamed, Transformed, seeded_rng
@@ -490,7 +491,7 @@ def test_hanging_workers_are_given_up(started, monkeypatch):
     assert started[0].refusal == refusals.HANGS
 
 
-def test_a_changed_file_is_reported_by_a_later_comparison(started, tmp_path, monkeypatch):
+def test_a_changed_file_stops_training_at_a_later_comparison(started, tmp_path, monkeypatch):
     def before_step(step):
         if step == 3:
             started[0]._batches[0].future.result()
@@ -499,9 +500,8 @@ def test_a_changed_file_is_reported_by_a_later_comparison(started, tmp_path, mon
 
     (tmp_path / "value").write_text("old")
     dataset = Samples(lambda self, i: (tmp_path / "value").read_text())
-    with pytest.warns(UserWarning, match="Recent batches may have been outdated"):
-        found = train(Case(dataset, before_step=before_step), EPOCH)
-    assert found[0] == repr([["old"] * 2] * 3 + [["new"] * 2] * 9)
+    with pytest.raises(JobError, match="Recent batches may have been outdated"):
+        train(Case(dataset, before_step=before_step), EPOCH)
 
 
 @pytest.mark.parametrize(

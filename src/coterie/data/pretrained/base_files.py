@@ -23,7 +23,7 @@ from coterie.data.pretrained.file_digests import file_digest
 from coterie.data.pretrained.model_files import CONFIG_FILE, cached_snapshot, small_files
 from coterie.data.pretrained.prefetch import prefetch
 from coterie.data.pretrained.task_model import locate_pretrained
-from coterie.errors import JobError
+from coterie.errors import CheckpointError, JobError
 from coterie.machine.files.atomic_file import atomic_write
 
 GENERATION_FILE = "generation_config.json"
@@ -114,15 +114,14 @@ def check_processor(name: str, root: str, recorded: Mapping[str, str]) -> None:
         )
 
 
-def configuration_warning(name: str, root: str, recorded: Mapping[str, str]) -> str:
-    """Return a warning if a model's configuration differs from its recorded digest."""
+def check_configuration(name: str, root: str, recorded: Mapping[str, str]) -> None:
+    """Raise CheckpointError if a model's configuration differs from its recorded digest."""
     now = processor_digests(str(find_folder(name, root) or name)).get(CONFIG_FILE)
-    if now is None or recorded.get(CONFIG_FILE, now) == now:
-        return ""
-    return (
-        f"The file {CONFIG_FILE} of the base model {name} has changed since the run was trained, "
-        "so predictions may differ. Restore that file."
-    )
+    if now is not None and recorded.get(CONFIG_FILE, now) != now:
+        raise CheckpointError(
+            f"The file {CONFIG_FILE} of the base model {name} has changed since the run was "
+            "trained, so predictions may differ. Restore that file."
+        )
 
 
 def _digests(folder: Path) -> dict[str, bytes]:

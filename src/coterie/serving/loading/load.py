@@ -21,7 +21,7 @@ from coterie.config.table_spec import TableSpec
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
 from coterie.data.pretrained.adapter_folder import apply_adapter
-from coterie.data.pretrained.base_files import base_name, check_processor, configuration_warning
+from coterie.data.pretrained.base_files import base_name, check_configuration, check_processor
 from coterie.errors import CheckpointError, JobError, quoted
 from coterie.machine.compute.torch_device import best_device, device_for, fork_random_state
 from coterie.runs.checkpoints.best_weights import logged_scores, read_score
@@ -226,14 +226,14 @@ def _apply_shares(
 
 
 def _check_own_base(module: nn.Module, source: Source, signature: Signature) -> None:
-    if signature.processor_files and (name := tokenizer_name(module)):
-        say_once(configuration_warning(name, source.root, signature.processor_files))
     try:
+        if signature.processor_files and (name := tokenizer_name(module)):
+            check_configuration(name, source.root, signature.processor_files)
         check_unstored_weights(module, signature)
     except CheckpointError as error:
         if source.spec is not None:
             raise
-        say_once(str(error))  # A script may have trained and saved those weights itself.
+        say_once(str(error))  # A script may have trained and saved that model itself.
 
 
 def check_unstored_weights(module: nn.Module, signature: Signature) -> None:

@@ -12,7 +12,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -26,6 +26,7 @@ from coterie.errors import JobError, SampleError, UserCodeError
 from coterie.machine.dependencies.torch_internals import tree_leaves
 from coterie.machine.limits.input_workers import num_input_workers
 from coterie.tasks.inputs.idle_clock import IdleClock
+from coterie.tasks.inputs.processes.refusals import OutdatedBatches
 from coterie.tasks.inputs.starvation import (
     MIN_WAITED_S,
     NO_WORKERS,
@@ -274,8 +275,12 @@ class _Reader:
                 self._workers = workers_for(self.dataset, self.collate, num_workers, sample_s)
         if self._workers is not None:
             pending = self._advance(self._workers, indices, following)
-            with suppress(Exception):
+            try:
                 return pending.result()
+            except OutdatedBatches:
+                raise
+            except Exception:  # This thread reads the batch again, and raises the dataset's error.
+                pass
         samples = read_samples(self.dataset, indices)
         began_s = time.perf_counter()
         data = self.collate(samples)

@@ -7,7 +7,6 @@ reach has changed in this process since the fork. Otherwise, the caller reads th
 from __future__ import annotations
 
 import time
-import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
@@ -226,7 +225,7 @@ class ProcessWorkers:
             return own
         self.refusal = refusals.DIFFERENT
         if self.num_delivered:
-            warnings.warn(refusals.LATE_DIFFERENCE_WARNING, stacklevel=1)
+            raise refusals.OutdatedBatches(refusals.LATE_DIFFERENCE_ERROR)
         return own
 
     def _use_all_threads(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coterie.errors import JobError
 from coterie.machine.processes import isolated_fork
 
 
@@ -37,12 +38,15 @@ BY_EXIT_CODE = {
     isolated_fork.CONNECTED: _because("it uses the network", "Download its files before the run."),
     isolated_fork.STARTED_PROCESS: _because("it starts other programs", _PREPARE),
 }
-LATE_DIFFERENCE_WARNING = (
+LATE_DIFFERENCE_ERROR = (
     "A worker has read a different batch than the training thread, so the dataset depends on "
     "something that Coterie cannot observe, such as a file that changes. Recent batches may have "
-    "been outdated, and the dataset gets no more workers. Set COTERIE_INPUT_WORKERS=0 to prevent "
-    "this."
+    "been outdated. Set COTERIE_INPUT_WORKERS=0."
 )
+
+
+class OutdatedBatches(JobError):
+    """Workers have delivered batches that the training thread may have read differently."""
 
 
 def stateful(label: str) -> str:
