@@ -313,7 +313,7 @@ def _serve(processor: _Processor, listeners: _Listeners, listener: int) -> None:
             except PermissionError:  # Some systems hide the memory of a daemon.
                 accesses = [_HIDDEN]
             except OSError, ValueError, OverflowError:
-                pass  # The call has no valid path, and fails.
+                accesses = []  # The call has no valid path, and fails.
             _WaitingCall(id, pid, accesses, listeners).answer(listener)
             next_id = (id + 1) % 2**64
     os.close(listener)
@@ -356,6 +356,13 @@ class _WaitingCall(NamedTuple):
         import fcntl
 
         try:
+            with suppress(OSError, ValueError):  # The caller has ended, or its path is not valid.
+                self._report()
+        finally:
+            fcntl.ioctl(listener, _RESPOND, struct.pack("QqiI", self.id, 0, 0, _CONTINUE))
+
+    def _report(self) -> None:
+        try:
             for path, use, flags in self.accesses:
                 if use == "write":
                     self.listeners.on_write(path, flags)
@@ -363,10 +370,6 @@ class _WaitingCall(NamedTuple):
                     self.listeners.on_read(path, "check" if use == "enter" else use, self.pid)
         except PermissionError:
             self.listeners.on_write("", 0)
-        except OSError, ValueError:  # The caller has ended, or its path is not valid.
-            pass
-        finally:
-            fcntl.ioctl(listener, _RESPOND, struct.pack("QqiI", self.id, 0, 0, _CONTINUE))
 
 
 class _SignalHandlers:

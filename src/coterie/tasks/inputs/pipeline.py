@@ -277,10 +277,9 @@ class _Reader:
             pending = self._advance(self._workers, indices, following)
             try:
                 return pending.result()
-            except OutdatedBatches:
-                raise
-            except Exception:  # This thread reads the batch again, and raises the dataset's error.
-                pass
+            except Exception as error:  # After other failures, this thread reads the batch itself.
+                if isinstance(error, OutdatedBatches):
+                    raise
         samples = read_samples(self.dataset, indices)
         began_s = time.perf_counter()
         data = self.collate(samples)
