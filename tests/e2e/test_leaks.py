@@ -238,6 +238,19 @@ def test_a_server_whose_replica_is_revoked(tmp_path):
         server.await_output("laptop (lost|left)")
 
 
+def test_real_ranks_whose_machine_is_revoked(tmp_path):
+    with watched_hosts(tmp_path) as (owner, laptop):
+        wait = 'print("waiting")\nwhile not os.path.exists("revoked"):\n    time.sleep(0.1)\n'
+        (owner.folder / "train.py").write_text(f"import os, time\n{RANKS}{wait}")
+        run = owner.start("run", "--invite", "--ranks", 2, *USE_ALL, "train.py")
+        laptop.start("join", run.await_output(CODE)[1], "--stay", "--accept-code")
+        run.await_output("waiting")
+        owner.run("pairings", "--revoke", "laptop")
+        run.await_output("agent-0 runs ranks 0 and 1")
+        (owner.folder / "revoked").touch()
+        assert run.wait() == 0, run.output
+
+
 def test_a_paired_machine_with_a_parameter_server_and_a_queued_job(tmp_path):
     with watched_hosts(tmp_path) as (owner, laptop):
         write_job(owner, strategy="parameter-server")

@@ -79,13 +79,14 @@ class ReadOnDemand:
             "sqlite3.connect": lambda file: self._use(file, is_read=True),
         }
         if not self._files.has_filter:
-            handlers |= {
+            unseen: dict[Calls | str, Handler] = {
                 Calls.RUN_PROGRAM: self._run_program,
                 Calls.START_PROCESS: self._start_process,
                 "import": self._on_import,
                 "ctypes.dlopen": self._on_library,
                 **dict.fromkeys(("subprocess.Popen", "os.posix_spawn"), self._on_program),
             }
+            handlers |= unseen
         return intercept(Policy.FETCH, handlers)
 
     def provide_for_imported(self) -> None:
