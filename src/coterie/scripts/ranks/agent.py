@@ -35,6 +35,7 @@ from coterie.runs.log.event_text import printable
 from coterie.scripts.folder_scan import FolderScan
 from coterie.scripts.ranks.backend.choice import COTERIE, choose_backend, describe_backend
 from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess, SnapshotSettings
+from coterie.scripts.ranks.files.read_filter import INTERRUPTED, ReadFilter
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.scripts.ranks.rank_process import RankProcess, torchrun_environment
 from coterie.scripts.ranks.snapshot_files import SnapshotSender, write_snapshot
@@ -73,6 +74,7 @@ class RankHosting:
     access: RunAccess | None = None  # of a remote agent
     files: WrittenFiles | None = None
     file_requests: str = ""  # see RankSetup
+    read_filter: ReadFilter | None = None
 
     @property
     def device(self) -> str:
@@ -85,8 +87,8 @@ class RankHosting:
             return self.staging_folder.with_name(KEPT_FOLDER)
         return Path.cwd() / f".coterie-{KEPT_FOLDER}" / self.job.name
 
-    def first_status(self) -> RankStatus:
-        """Measure the agent's speed, unless the job states it, and open its address store."""
+    def first_status(self, store_endpoint: str) -> RankStatus:
+        """Describe the agent, and measure its speed unless the job states it."""
         agents = self.job.agents
         name = self.hello.name
         if agents.speeds and name in (names := agents.names or ()):
@@ -101,7 +103,7 @@ class RankHosting:
             empty_cache()
         return RankStatus(
             speed=speed,
-            store_endpoint=AddressStoreServer(host_of(self.hello.endpoint)).endpoint,
+            store_endpoint=store_endpoint,
             gpus=visible_gpus() if self.device == "cuda" else (),
             rank_bytes=used_bytes("cpu") if self.device == "cpu" else GPU_CONTEXT_BYTES,
         )
@@ -147,6 +149,7 @@ class RankHosting:
             records_folder=self.files.folder if self.files else None,
             exchanges_files=order.exchanges_files,
             file_requests=self.file_requests,
+            read_filter=self.read_filter.address if self.read_filter else None,
         )
 
 
@@ -156,7 +159,8 @@ class RankAgent:
     def __init__(self, hosting: RankHosting, client: ControlClient) -> None:
         self._hosting = hosting
         self._client = client
-        self._status = hosting.first_status()
+        self._store = AddressStoreServer(host_of(hosting.hello.endpoint))
+        self._status = hosting.first_status(self._store.endpoint)
         self._order = RankOrder(attempt=0)
         self._ranks: list[RankProcess] = []
         self._pinned: set[str] = set()  # see _pinned_addresses
@@ -209,7 +213,8 @@ class RankAgent:
             self._hosting = replace(hosting, hello=hello, access=access)
             self._num_connections = client.num_connections
             if address != host_of(hosting.hello.endpoint):
-                self._update(store_endpoint=AddressStoreServer(address).endpoint)
+                self._store = AddressStoreServer(address)
+                self._update(store_endpoint=self._store.endpoint)
             elif self._pinned and self._pinned.isdisjoint(_addresses_of(host_of(client.endpoint))):
                 self._fail_ranks(RUN_HAS_MOVED)
 
@@ -223,6 +228,9 @@ class RankAgent:
         if order.attempt != earlier.attempt:
             self._end_ranks()
             self._settle_files(order.restart_name)
+            if not order.attempt:  # The next attempt may lack a machine that has this one's key.
+                self._store.renew()
+                self._update(store_endpoint=self._store.endpoint)
             self._update(attempt=order.attempt, exits={}, places={}, progress=None, stop_reason="")
             try:
                 self._start_ranks(order)
@@ -292,6 +300,10 @@ class RankAgent:
                     files.remember()
 
     def _poll_ranks(self) -> None:
+        if (read_filter := self._hosting.read_filter) and read_filter.interrupted.is_set():
+            read_filter.interrupted.clear()
+            if self._ranks:
+                self._fail_ranks(INTERRUPTED)
         for process in self._ranks:
             for kind, fields in process.poll():
                 self._handle_report(process.rank, kind, fields)
