@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from coterie.planner.cost.timed_rounds import MIN_LONG_RUN_STEPS
 from coterie.pool.decision.inputs import Measurements
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.compaction import Event, seq_and_kind
@@ -18,6 +17,7 @@ from coterie.runs.log.event_log import FREQUENT_KINDS
 
 MIN_TIMED_S = 1.5  # of training on the same devices, after which the remaining time is estimated
 MIN_GAIN_S = 10.0  # of such training, after which its speed corrects the predicted one
+MIN_LONG_RUN_STEPS = 800  # The rounds of such a run can hold a whole batch of several agents.
 IDLE_S = 3.0  # after which an agent that a plan has left out is reclaimed
 UNPLANNED_IDLE_S = 120.0  # the same for runs that do not log which agents they have considered
 DECLINED_S = 600.0  # until such an agent is offered again; it doubles each time
