@@ -32,7 +32,6 @@ from benchmarks import ROOT
 from benchmarks.common.curves import crossing
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, ratio, select
 from benchmarks.pace import real_tasks
-from benchmarks.pace.chart import draw_chart
 from benchmarks.pace.device import FIXED_FRACTION
 from benchmarks.pace.shapes import SHAPES
 from coterie.config.cluster import Cluster, validate_cluster
@@ -229,7 +228,6 @@ def main() -> None:
         default=[1.25, 1.5, 1.75, 2, 3],
         help="the multiples of the epochs to try after a miss",
     )
-    parser.add_argument("--chart", type=Path, help="draw the first task into this PNG file")
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
@@ -240,8 +238,6 @@ def main() -> None:
     columns = ("loss", "gap_percent", "run_s", "throughput_gain", "to_loss_s", "speedup", "chosen")
     title = "Time to the held-out loss of one host"
     print_table(title, results.measured, "task hosts side strategy mbit", columns)
-    if args.chart:
-        draw_chart(select(results.measured, task=results.measured[0]["task"]), args.chart)
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import product
+from pathlib import Path
 from pkgutil import resolve_name
 from statistics import fmean
 
@@ -20,6 +21,7 @@ import torch
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
 from benchmarks.pace.device import FIXED_FRACTION
 from benchmarks.pace.same_loss import ONE_HOST_S, train
+from benchmarks.quality.chart import draw_chart
 from benchmarks.quality.tasks import TASKS, Task
 from coterie.config.cluster import Cluster, validate_cluster
 
@@ -86,6 +88,7 @@ def main() -> None:
     parser.add_argument("--clusters", nargs="+", choices=CLUSTERS, default=list(CLUSTERS))
     parser.add_argument("--hosts", nargs="*", type=int, default=[2, 4, 8])
     parser.add_argument("--seeds", nargs="+", type=int, help="five, or three for a costly task")
+    parser.add_argument("--chart", type=Path, help="draw the speed-ups into this PNG file")
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
@@ -98,7 +101,10 @@ def main() -> None:
     rows = list(compare(results.measured))
     print_table("Each task", rows, "task cluster hosts")
     print_table("All tasks", rows, "cluster hosts", ["gap_percent", "speedup", "passes"])
-    raise SystemExit(not all(row["passes"] for row in rows))
+    if args.chart:
+        draw_chart(rows, args.chart)
+    if not (args.show or all(row["passes"] for row in rows)):
+        raise SystemExit("Several hosts have delivered a worse model than one.")
 
 
 if __name__ == "__main__":
