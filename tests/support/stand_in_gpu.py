@@ -195,6 +195,8 @@ def stand_in_gpu(kind: str = "cuda") -> Iterator[pytest.MonkeyPatch]:
         patch.setattr("coterie.machine.compute.precision.GPU_SHAPE", (8, 8))
         # In inference mode, torch would not decompose operations before they reach the stand-in.
         patch.setattr(torch._C, "_InferenceMode", lambda mode: torch.set_grad_enabled(not mode))
+        # The stand-in has no timed events, which a slow read on a busy machine would ask for.
+        patch.setattr("coterie.tasks.inputs.idle_clock.MIN_TIMED_S", float("inf"))
         patch.delenv("COTERIE_DEVICE", raising=False)
         patch.setattr(GpuTensor, "device", torch.device(kind, 0))
         for each in ("cuda", "mps", "xpu"):

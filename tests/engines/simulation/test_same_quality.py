@@ -111,6 +111,12 @@ def test_the_quality_holds_after_a_failure_a_restart_and_a_resume():
     assert max(loss_of(first), loss_of(second)) <= 1.02 * loss_of(train(LOW_ADAM, gpus("a")))
 
 
+@pytest.mark.smoke
+def test_rounds_without_a_measurement_do_not_keep_the_rate_low(monkeypatch):
+    monkeypatch.setattr(DriftProbe, "observe_gradient", lambda probe: None)
+    assert loss_of(train(LOW_SGD, gpus("ab"))) <= 1.02 * loss_of(train(LOW_SGD, gpus("a")))
+
+
 def test_an_optimizer_that_cannot_be_scaled_keeps_exact_steps():
     result = train(torch.optim.Adagrad, gpus("ab"), until={"epochs": 0.4}, agents={"use_all": True})
     assert not any(parse(plan["strategy"]).has_local_steps for plan in plans(result))

@@ -21,7 +21,7 @@ from coterie.sync.exchange import SyncResult
 from coterie.sync.groups import Pipeline
 from coterie.sync.strategy import Memories, Strategy
 from coterie.transport.control.messages import RoundReport
-from coterie.transport.control.timed_messages import DriftReport, TrainedEpoch
+from coterie.transport.control.timed_messages import ScaledRound, TrainedEpoch
 from coterie.types import Layout, StepContext
 
 NUM_KEPT_SHARES = 4  # the agents of one process are rarely more rounds apart
@@ -258,7 +258,7 @@ class PendingReport:
     digest_s: float = 0.0
     realign_s: float = 0.0
     norms: UpdateNorms | None = None
-    drift: DriftReport | None = None
+    scaled: ScaledRound | None = None
     edits_gradients: bool = False  # see RoundReport
     compute_timings: list[ComputeTiming] = field(default_factory=list)
     excess_cost: float = 0.0  # see RoundReport
@@ -361,7 +361,7 @@ class PendingReport:
             digest_s=self.digest_s,
             realign_s=self.realign_s,
             norms=self.norms.read() if self.norms else None,
-            drift=self.drift,
+            scaled=self.scaled,
             trained=self.trained,
             background_s=self.background_s,
             padding_s=max(0.0, self.padding_s),

@@ -20,7 +20,7 @@ from coterie.errors import Aborted, TrainingError
 from coterie.leases import count_positions, count_steps
 from coterie.training.step_scaling import momentum_steps
 from coterie.transport.control.messages import RoundSkipped
-from coterie.transport.control.timed_messages import DriftReport, EndRound
+from coterie.transport.control.timed_messages import EndRound, ScaledRound
 
 MIN_GAP_S = 1e-9  # A gap of 0 would mean that the group was not aborted.
 
@@ -87,10 +87,10 @@ def _commit(
     report.cohort = member.membership.members
     report.trained = result.trained
     report.norms = result.norms
-    if drift is not None and exchange.update.is_averaged and not is_spoiled:
-        load = sum(step.load for step in exchange.steps)
+    load = sum(step.load for step in exchange.steps)
+    if load and exchange.update.is_averaged and not is_spoiled:
         num_gradients = momentum_steps(member.learner.optimizer) + len(exchange.steps) - 1
-        report.drift = DriftReport(drift, load, num_gradients)
+        report.scaled = ScaledRound(drift, load, num_gradients)
     report.background_s = result.seconds
     now_s = yield effects.Now()
     report.exchange_s = now_s - began_s - sum(step.compute_s for step in queue.taken)

@@ -38,7 +38,7 @@ class TakenStep(NamedTuple):
     wall_s: float  # including the wait for samples
     excess_cost: float  # see RoundReport
     padding_s: float
-    load: float  # see DriftReport
+    load: float  # see ScaledRound
 
 
 class StepQueue:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from statistics import fmean
 
 from coterie.coordinator.state.run_state import Run
 from coterie.planner.cost.drift import MIN_ROUND_STEPS, full_gain, load_of, max_job_steps
@@ -11,6 +12,7 @@ from coterie.planner.cost.member_trust import UpdateNorms
 from coterie.planner.cost.noise_scale import signal_to_noise
 from coterie.planner.cost.timed_rounds import max_total_batch
 from coterie.transport.control.messages import RoundReport
+from coterie.transport.control.timed_messages import LeaseScaling
 from coterie.world import World
 
 MAX_LOAD_EXCESS, MAX_BATCH_EXCESS = 1.5, 1.2  # A lower gain absorbs these without a new plan.
@@ -18,28 +20,28 @@ MIN_RELAXATION = 1.2  # of a limit, for it to be named as the cause of a new pla
 
 
 def record_round(run: Run, reports: Iterable[RoundReport]) -> None:
-    """Add a round to the measurements, if all agents that have trained in it know their drift."""
-    trained = [report for report in reports if report.num_samples]
-    num_samples = sum(report.num_samples for report in trained)
-    drift = loss = load = num_steps = num_gradients = 0.0
-    updates = []
-    for report in trained:
-        if report.drift is None or report.norms is None:
-            return
-        weight = report.num_samples / num_samples
-        drift += weight * report.drift.drift
-        loss += weight * report.loss
-        load += weight * report.drift.load * (len(trained) + 1)
-        num_steps += weight * report.num_steps
-        num_gradients += weight * report.drift.num_gradients
-        updates.append(UpdateNorms(*report.norms))
-    is_valid = math.isfinite(drift + loss + load) and min(num_steps, num_gradients) > 0
-    if len(trained) < 2 or not is_valid:
+    """Add a scaled round of several agents to the measurements."""
+    trained = [(each, each.scaled) for each in reports if each.scaled and each.num_samples]
+    if len(trained) < 2:
         return
     step = run.progress.ledger.num_steps
-    run.measurements.drift.add(drift, loss, load, run.learning_rate, len(trained), step)
-    if (signal := signal_to_noise(updates)) is not None:
-        batch_factor = num_samples / num_steps / run.job.batch
+    samples = [report.num_samples for report, _ in trained]
+    run.measurements.drift.num_rounds += 1
+
+    # An agent that had no batch during the exchange has not measured its drift.
+    known = [(each.drift, report.num_samples) for report, each in trained if each.drift is not None]
+    if known:
+        drift = fmean([value for value, _ in known], [num for _, num in known])
+        loss = fmean([report.loss for report, _ in trained], samples)
+        load = fmean([each.load for _, each in trained], samples) * (len(trained) + 1)
+        if math.isfinite(drift + loss + load):
+            run.measurements.drift.add(drift, loss, load, run.learning_rate, len(trained), step)
+
+    updates = [UpdateNorms(*report.norms) for report, _ in trained if report.norms]
+    if len(updates) > 1 and (signal := signal_to_noise(updates)) is not None:
+        num_steps = fmean([max(1, report.num_steps) for report, _ in trained], samples)
+        num_gradients = fmean([max(1.0, each.num_gradients) for _, each in trained], samples)
+        batch_factor = sum(samples) / num_steps / run.job.batch
         run.measurements.noise.add(signal / num_gradients, batch_factor, step)
 
 
@@ -47,7 +49,7 @@ def limit_queues(run: Run) -> None:
     """Set the gain of the next steps, and the samples that a round may have."""
     queues = run.progress.queues
     if not run.planning.is_scaled:
-        queues.gain = None
+        queues.scaling = None
         queues.max_round_samples = math.inf
         return
     num_agents = len(queues.shares)
@@ -63,7 +65,8 @@ def limit_queues(run: Run) -> None:
     for_noise = gain * (world.max_batch_factor or 1.0) * world.batch / batch
     # A part of the margin remains, which makes up for the low gain of the first rounds.
     for_noise = max(for_noise, math.sqrt(gain))
-    queues.gain = min(gain, for_drift, for_noise)
+    job_steps = queues.samples_per_step / world.batch
+    queues.scaling = LeaseScaling(min(gain, for_drift, for_noise), job_steps, world.batch)
 
 
 def exceeded_limit(run: Run) -> str:

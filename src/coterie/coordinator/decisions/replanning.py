@@ -454,12 +454,11 @@ def check_plan(run: Run) -> None:
     planning.last_replan_check_s = run.now_s
     record_prediction_error(run)
     update_estimates(run)
-    if run.job.deterministic or run.needs_stable_shares:
+    planning.replan_cause = exceeded_limit(run)
+    if planning.replan_cause or run.job.deterministic or run.needs_stable_shares:
         return
     reprobe_left_out(run)
-    if cause := exceeded_limit(run):
-        planning.replan_cause = cause
-    elif _have_steps_replaced_guesses(run):
+    if _have_steps_replaced_guesses(run):
         planning.replan_cause = "real steps have replaced the assumed speeds"
     elif would_gain(run, planning.plan):
         planning.replan_cause = relaxed_limit(run) or "measured speeds changed"

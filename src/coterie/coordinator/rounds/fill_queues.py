@@ -23,7 +23,7 @@ from coterie.leases import (
     subtract_spans,
 )
 from coterie.sync.sample_queues import lease_size, num_within_steps
-from coterie.transport.control.timed_messages import LeaseScaling, QueuedLease, QueueProgress
+from coterie.transport.control.timed_messages import QueuedLease, QueueProgress
 
 MIN_LEASE_S, MAX_LEASE_S = 0.05, 0.25  # Each lease costs two messages.
 MIN_QUEUE_S, MAX_QUEUE_S = 0.5, 2.0  # A queue must outlast a round trip to a busy coordinator.
@@ -152,6 +152,8 @@ def _num_wanted(run: Run, queue: AgentQueue, batch: int, num_left: float) -> flo
     # One round is being exchanged while the next one is trained.
     max_held = 2 * queues.max_round_samples * queue.samples_per_s / group_per_s
     num_allowed = max(max_held, MIN_HELD_BATCHES * batch) - queue.num_held
+    if not run.progress.ledger.is_idle:  # A step during the exchange measures the drift.
+        num_allowed += batch
     if num_allowed <= 0:
         return 0.0
     num_waiting = queues.num_waiting
@@ -191,9 +193,6 @@ def _send_lease(run: Run, name: str, epoch: int, spans: tuple[Span, ...]) -> Non
     # A scheduler may refuse to go beyond the run's last step.
     final_step = ledger.num_steps + (queues.num_held + _num_within_epochs(run)) / batch
     final_step = min(final_step, run.job.until.get("steps", math.inf)) - 1
-    scaling = None
-    if queues.gain is not None:
-        scaling = LeaseScaling(queues.gain, queues.samples_per_step / batch, batch)
     lease = QueuedLease(
         queue=queue.id,
         number=queue.num_leases,
@@ -205,7 +204,7 @@ def _send_lease(run: Run, name: str, epoch: int, spans: tuple[Span, ...]) -> Non
         epoch_loss=run.progress.epoch_loss,
         epoch_scores=run.epoch_scores,
         anchor_epoch=ledger.anchor_epoch,
-        scaling=scaling,
+        scaling=queues.scaling,
     )
     queues.add(name, lease)
     run.outbox.send(name, lease)

@@ -48,7 +48,6 @@ def open_queues(run: Run, shares: Mapping[str, int]) -> Steps:
         queues.round_began_s = run.now_s
     queues.shares = shares
     queues.strategy = run.progress.issued_strategy = repr(strategy)
-    limit_queues(run)
     membership.has_equal_optimizers = False
     announce_approximation(run, strategy, len(shares))
     version = membership.group.version
@@ -58,6 +57,7 @@ def open_queues(run: Run, shares: Mapping[str, int]) -> Steps:
         queue = queues.open(name, version, device.samples_per_s(shares[name]))
         order = OpenQueue(group_version=version, queue=queue.id, strategy=queues.strategy)
         run.outbox.send(name, order)
+    limit_queues(run)
     forget_transfers(run, membership.members)
     assign_kept_chunks(run)
     fill_queues(run)
@@ -142,6 +142,8 @@ def end_round(run: Run, is_last: bool = False) -> Steps:
     queues.round_began_s = run.now_s
     queues.is_closing = is_last
     queues.reports.clear()
+    if queues.scaling is not None:
+        fill_queues(run)
 
     def missing() -> list[str]:
         return [name for name in group.members if name not in queues.reports]

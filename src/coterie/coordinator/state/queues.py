@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from coterie.leases import Span, count_positions, merge_spans, subtract_spans
 from coterie.transport.control.messages import RoundReport
-from coterie.transport.control.timed_messages import QueuedLease, QueueProgress
+from coterie.transport.control.timed_messages import LeaseScaling, QueuedLease, QueueProgress
 
 SPEED_SMOOTHING = 0.5
 SPEED_UNIT_PER_S = 2.0**-64  # A running total of floats would collect rounding errors.
@@ -58,7 +58,7 @@ class Queues:
         self.by_agent: dict[str, AgentQueue] = {}
         self.shares: Mapping[str, int] = {}  # the agents' batch sizes
         self.strategy = ""
-        self.gain: float | None = None  # of scaled steps; see `planner.cost.drift`
+        self.scaling: LeaseScaling | None = None
         self.max_round_samples = math.inf
         self.num_opened = 0
         self.is_closing = False  # while their last round is exchanged
@@ -102,9 +102,11 @@ class Queues:
     @property
     def samples_per_step(self) -> float:
         """The samples of the group for each step of an agent, weighted like its updates."""
-        working = [(q.samples_per_s, self.shares.get(name)) for name, q in self.by_agent.items()]
-        total_per_s = sum(per_s for per_s, batch in working if batch)
-        return total_per_s**2 / sum(per_s**2 / batch for per_s, batch in working if batch)
+        speeds = {n: each.samples_per_s for n, each in self.by_agent.items() if n in self.shares}
+        if not speeds:
+            return sum(self.shares.values())
+        weighted = sum(per_s**2 / self.shares[name] for name, per_s in speeds.items())
+        return sum(speeds.values()) ** 2 / weighted
 
     def unleased(self, free: Mapping[int, tuple[Span, ...]]) -> dict[int, tuple[Span, ...]]:
         """Return those of the ledger's free positions that are in no queue, by epoch."""

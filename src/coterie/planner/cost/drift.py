@@ -71,7 +71,7 @@ class DriftMeter:
     (10.0, 100.0)
     """
 
-    num_rounds: int = 0
+    num_rounds: int = 0  # including those without a measurement
     _drift: float = 0.0  # a moving sum
     _exposure: float = 0.0  # the same of the product of loss, load and learning rate
     _max_exposure: float = math.inf  # the largest product of load and learning rate
@@ -90,7 +90,6 @@ class DriftMeter:
         if self._drift > 0 and self._exposure > 0:
             self._max_exposure = min(self._max_exposure, MAX_DRIFT * self._exposure / self._drift)
         self._step = max(MIN_AGE_STEPS, step)
-        self.num_rounds += 1
 
     def max_load(self, rate: float, step: float) -> float | None:
         """Return the largest load at this learning rate, or None if no limit is known."""
@@ -101,5 +100,5 @@ class DriftMeter:
 
     @property
     def trusted_load(self) -> float:
-        """The largest load that the number of measurements justifies."""
+        """The largest load that the number of rounds so far justifies."""
         return FIRST_LOAD * FIRST_LOAD_GROWTH ** min(self.num_rounds, 30)

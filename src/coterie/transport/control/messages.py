@@ -42,7 +42,7 @@ from coterie.transport.control.message_base import (
 from coterie.transport.control.message_base import WireMessage as WireMessage
 from coterie.transport.control.script_barriers import ScriptBarriers
 from coterie.transport.control.step_losses import StepPart
-from coterie.transport.control.timed_messages import DriftReport, TrainedEpoch
+from coterie.transport.control.timed_messages import ScaledRound, TrainedEpoch
 
 CHUNK_BYTES = 1 << 16  # small enough for a slow link to send between two heartbeats
 MAX_CHUNK_BYTES = 1 << 20
@@ -295,7 +295,7 @@ class RoundReport(WireMessage):
     regroup_gap_s: NonNegative = 0.0  # between the commits before and after a change of membership
     # For the last round: |own|², |agreed|², own·agreed, own samples, and their share of the weight.
     norms: tuple[float, float, float, float, float] | None = None
-    drift: DriftReport | None = None  # of a scaled timed round
+    scaled: ScaledRound | None = None
     compute_timings: tuple[tuple[Count, Count, NonNegative], ...] = ()  # latest (samples, steps, s)
     cores: NonNegative | None = None  # cores at full clock that the machine grants now, if known
     digest: int | None = None  # a digest of the state after the last round, if requested

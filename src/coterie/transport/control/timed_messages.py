@@ -96,10 +96,10 @@ class QueueProgress(WireMessage):
     has_failed: bool = False  # whether its values are not finite
 
 
-class DriftReport(NamedTuple):
+class ScaledRound(NamedTuple):
     """What an agent has measured in a scaled round. See `planner.cost.drift`."""
 
-    drift: float
+    drift: float | None  # is None if it took no step during the exchange
     load: NonNegative  # the sum of gain² · job steps over its steps
     num_gradients: NonNegative  # whose noise its update averages, through steps and momentum
 
