@@ -6,6 +6,7 @@ import ast
 import difflib
 import importlib.metadata
 import importlib.util
+import pkgutil
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -164,7 +165,10 @@ def install_advice(module: str) -> str:
         "If the module is yours, add the folder that contains it to PYTHONPATH. Otherwise, install "
         f"the library that provides it for {sys.executable}."
     )
-    for known in (importlib.metadata.packages_distributions(), sys.stdlib_module_names):
+    # The packages' metadata would check each installed file, which takes minutes in a rank.
+    folders = [each for each in sys.path if each.endswith("-packages")]
+    installed = {each.name for each in pkgutil.iter_modules(folders)}
+    for known in (installed, sys.stdlib_module_names):
         similar = difflib.get_close_matches(module, known, n=1, cutoff=0.75)
         if similar and not module.startswith(f"{similar[0]}.") and similar != [module]:
             return f"Did you mean {similar[0]}? {advice}"

@@ -199,7 +199,10 @@ def _checked(host: WorkspaceHost, exit_code: int, text: str, problem: str) -> Re
     if exit_code:
         for each in host.last_writers():
             if host.may_have_lacked(each):
-                reason = f"It has failed on {each.name}, which may lack something. {text}"
+                reason = (
+                    f"It has failed on {each.name}, which may lack a file that --input could "
+                    f"send. {text}"
+                )
                 state.obstacle = state.obstacle or reason
                 state.is_void = decide(state.differences, host.circumstances).outcome == "repeat"
                 home.save()

@@ -44,8 +44,8 @@ ENTRY_WITHHELD = (
     "another file, or run without that option"
 )
 NOT_PLACED = (
-    "This machine has another file with that name, or it is code, which is never taken from other "
-    "machines. Delete that file here, or let each machine write its own copy"
+    "The joined machine has another file with that name, or it is code, which is never taken from "
+    "other machines. Delete that file on the joined machine, or let each machine write its own copy"
 )
 
 

@@ -45,6 +45,7 @@ from coterie.scripts.ranks.backend.install import install_backend
 from coterie.scripts.ranks.contract import RankSetup, RunAccess
 from coterie.scripts.ranks.files.barriers import FileBarrier, wait_for_files
 from coterie.scripts.ranks.files.folder_uses import FolderUses
+from coterie.scripts.ranks.files.listing_order import sort_listings
 from coterie.scripts.ranks.files.read_filter import announce_listings, install_filter
 from coterie.scripts.ranks.guards import RankGuards
 from coterie.scripts.ranks.link import AgentLink
@@ -153,6 +154,9 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
     inherit_backup_models()
     if setup.read_filter is not None:
         _lasting.enter_context(announce_listings())
+    # A run that may get other machines later must not change its order then.
+    if job.agents.remote or not setup.network.is_one_machine:
+        _lasting.enter_context(sort_listings())
     if setup.records_folder is not None:
         _watch_writes(WrittenFiles(Path.cwd(), setup.records_folder), setup)
     install_backend(setup.network)
