@@ -16,6 +16,7 @@ from torch.utils.data import TensorDataset
 from coterie.coordinator.decisions import replanning
 from coterie.engines.simulation.faults import Fault, slowed
 from coterie.engines.simulation.simulation import Simulation
+from coterie.planner.cost.drift import DriftMeter
 from coterie.planner.cost.goodput import predict, shares_for
 from coterie.sync.parser import parse
 from coterie.tasks.supervised import Supervised
@@ -213,7 +214,7 @@ def test_timed_rounds_keep_their_speed_if_a_link_gets_ten_times_slower() -> None
 @pytest.mark.slow
 @pytest.mark.usefixtures("fixed_rounds")
 def test_a_link_that_gets_ten_times_slower_is_probed_again_and_changes_the_plan() -> None:
-    events = play("auto", world(4e5), Fault("a", CHANGE_AT_S, kind="narrow", factor=10.0, peer="c"))
+    events = play("auto", world(8e5), Fault("a", CHANGE_AT_S, kind="narrow", factor=10.0, peer="c"))
     first, then = of(events, "decision")
     (doubt,) = of(events, "doubt")
     assert parse(first["chosen"]["strategy"]).steps_per_sync == 1
@@ -223,8 +224,8 @@ def test_a_link_that_gets_ten_times_slower_is_probed_again_and_changes_the_plan(
     assert CHANGE_AT_S < doubt["time_s"] < CHANGE_AT_S + 5.0
     assert doubt["time_s"] < then["time_s"] < doubt["time_s"] + 10.0
     rates = {(k["a"], k["b"]): k["bytes_per_s"] for k in then["world"]["links"]}
-    assert rates["a", "c"] == pytest.approx(4e4, rel=0.05)
-    assert rates["a", "b"] == rates["b", "c"] == pytest.approx(4e5, rel=0.05)
+    assert rates["a", "c"] == pytest.approx(8e4, rel=0.05)
+    assert rates["a", "b"] == rates["b", "c"] == pytest.approx(8e5, rel=0.05)
 
 
 @pytest.mark.slow
@@ -233,12 +234,14 @@ def test_members_agree_after_local_steps_before_they_average_gradients(monkeypat
     for module in ("state.planning", "rounds.regroup"):
         monkeypatch.setattr(f"coterie.coordinator.{module}.ROUTINE_PROBE_INTERVAL_S", CHANGE_AT_S)
 
+    monkeypatch.setattr(DriftMeter, "max_load", lambda _, rate, step: 0.1 if step > 90 else None)
+
     def adam(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
         return torch.optim.Adam(parameters)
 
     wider = Fault("a", CHANGE_AT_S, kind="narrow", factor=0.01)
     wider_too = Fault("b", CHANGE_AT_S, kind="narrow", factor=0.01)
-    short = job("auto", 0.5, batch=BATCH)  # In a long run, timed rounds cost hardly any progress.
+    short = job("auto", 0.5, batch=BATCH)
     simulation = Simulation(short, LearnerSetup(LIVELY, adam), world(4e4), [wider, wider_too])
     with torch.random.fork_rng(devices=[]):
         events = simulation.run(60.0).events

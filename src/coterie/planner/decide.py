@@ -77,7 +77,7 @@ def decide(
     >>> world = World((laptop, phone), (Link("laptop", "phone", 1e-6, 1e9),), 128, 50_000)
     >>> decision = decide(world, Layout(("w",), ((10_000,),)), 1, "start")
     >>> decision.chosen.strategy, decision.chosen.shares
-    ('chain(Reduce())', {'laptop': 105, 'phone': 23})
+    ('chain(Timed(8, batch=128, scaled=True), Reduce(), Outer(1.0))', {'laptop': 128, 'phone': 47})
     """
     _check_world(world)
     strategies = tuple(candidate_strategies(world) if candidates is None else candidates)

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from coterie.coordinator.decisions.guesses import check_guesses
+from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.planner.explain import describe_decisions, explain
@@ -23,6 +24,12 @@ from tests.support.timed_rounds import (
 pytestmark = pytest.mark.slow
 
 AUTO = {"strategy": "auto", "agents": {}, "until": {"epochs": 30}}
+
+
+@pytest.fixture(autouse=True)
+def without_quality_limits(monkeypatch):
+    """Only speeds decide the plans, because the loss of the counting model says nothing."""
+    monkeypatch.setattr(Run, "with_quality_limits", lambda run, world: world)
 
 
 def simulation(slow="", factor=1.0, narrow="", joins_s=0.0, faults=(), latency_s=0.03, **given):
@@ -128,8 +135,8 @@ def test_a_guessed_agent_holds_two_batches_until_it_has_finished_one():
 
 def test_an_agent_with_one_slow_first_step_trains_again():
     faults = [
-        Fault("f", 0.0, kind="slow", factor=200.0),
-        Fault("f", 3.0, kind="slow", factor=0.005),
+        Fault("f", 0.0, kind="slow", factor=32.0),
+        Fault("f", 3.0, kind="slow", factor=1 / 32),
     ]
     made = simulation(faults=faults, **AUTO)
     result = made.run(limit_s=14)
@@ -154,7 +161,8 @@ def test_a_slow_link_of_the_first_agents_is_not_assumed_for_later_ones():
     assert made.coordinator.run.measurements.links[frozenset("ef")].bytes_per_s == 1e9
 
 
-def test_all_agents_are_measured_if_the_first_plan_has_no_timed_rounds():
+def test_all_agents_are_measured_if_the_first_plan_has_no_timed_rounds(monkeypatch):
+    monkeypatch.setattr("coterie.planner.decide.keeps_quality", lambda *_: False)
     result = simulation(latency_s=1e-5, **AUTO).run(limit_s=6)
     first = of_kind(result, "decision")[0]
     assert "Timed" not in first["chosen"]["strategy"]

@@ -461,7 +461,14 @@ def check_plan(run: Run) -> None:
     if _have_steps_replaced_guesses(run):
         planning.replan_cause = "real steps have replaced the assumed speeds"
     elif would_gain(run, planning.plan):
-        planning.replan_cause = relaxed_limit(run) or "measured speeds changed"
+        planning.replan_cause = _cause_of_gain(run)
+
+
+def _cause_of_gain(run: Run) -> str:
+    cause = relaxed_limit(run)
+    if cause and parse(best_option(run, plannable_world(run)).strategy).is_scaled:
+        return cause
+    return "measured speeds changed"
 
 
 def _have_steps_replaced_guesses(run: Run) -> bool:

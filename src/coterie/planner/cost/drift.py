@@ -68,7 +68,7 @@ class DriftMeter:
     >>> meter = DriftMeter()
     >>> meter.add(drift=0.22, loss=1.0, load=20.0, rate=0.1, num_agents=3, step=10)
     >>> round(meter.max_load(rate=0.1, step=10), 1), round(meter.max_load(rate=0.01, step=10), 1)
-    (10.0, 100.0)
+    (2.5, 25.0)
     """
 
     num_rounds: int = 0  # including those without a measurement
