@@ -18,7 +18,7 @@ ROLE = "gradient"
 
 
 class DriftProbe:
-    """Keeps the first gradient that it is shown, until the mean is known."""
+    """Stores the first gradient of an exchange, to compare it with the averaged weights later."""
 
     def __init__(self, vectors: RoundVectors, trained: ParameterVector) -> None:
         self._vectors = vectors

@@ -220,7 +220,7 @@ class Run(BaseRun):
         return 1.0 if rate is None else rate
 
     def with_quality_limits(self, world: World) -> World:
-        """Return a world with the largest load and batch that the measurements allow now."""
+        """Return the world with the current limits from the measured drift and gradient noise."""
         step = self.progress.ledger.num_steps
         max_load = self.measurements.drift.max_load(self.learning_rate, step)
         max_batch_factor = self.measurements.noise.max_batch_factor(step)

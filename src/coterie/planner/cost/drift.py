@@ -57,7 +57,7 @@ def relaxation(measured_step: float, step: float) -> float:
 
 
 def is_drift_binding(world: World) -> bool:
-    """Return whether the drift limits the rounds of all devices more than the run's length does."""
+    """Return whether the measured drift, and not the run's length, limits a round's samples."""
     return max_job_steps(world, len(world.devices)) < world.run_steps / MIN_ROUNDS
 
 

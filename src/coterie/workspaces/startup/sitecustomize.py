@@ -227,7 +227,7 @@ class _Watcher:
             self._see_library(args[0])
 
     def _see_library(self, path: str) -> None:
-        """Log the package of a library, unless it is one of the system's."""
+        """Record that `ctypes` has loaded a native library, unless the system provides it."""
         if "-packages" in path:
             folder = path.rpartition("-packages")[2][1:].split(os.sep)[0]
             self._record(NATIVE_PACKAGE, folder.removesuffix(".libs"))
