@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 from benchmarks.common import images, shakespeare
 from benchmarks.common.data import data_file
 
+NUM_FEW_DIGITS = 2560
 NUM_USERS = 3000
 NUM_ITEMS = 1500
 NUM_COLUMNS = 14
@@ -34,6 +35,14 @@ def digits(part: str) -> TensorDataset:
     """Return MNIST."""
     pixels, labels = getattr(images.full_mnist(), part).parts()
     return TensorDataset(pixels / 255, labels)
+
+
+@functools.cache
+def few_digits(part: str) -> TensorDataset:
+    """Return MNIST with so few training images that a model overfits them."""
+    images_and_labels = digits(part).tensors
+    rows = slice(NUM_FEW_DIGITS if part == "train" else None)
+    return TensorDataset(*(each[rows] for each in images_and_labels))
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-"""Fifteen tasks whose settings are common defaults. No learning rate was tuned for its task."""
+"""Sixteen tasks whose settings are common defaults. No learning rate was tuned for its task."""
 
 from __future__ import annotations
 
@@ -79,6 +79,7 @@ TUNING_TASKS = {
         options={"lr": 1e-3, "betas": [0.9, 0.99], "weight_decay": 0.1},
         loss=TOKEN_LOSS,
     ),
+    "overfit": Task(f"{MODELS}:narrow_mlp", f"{DATA}:few_digits", 64, 30, "Adam", {"lr": 2e-3}),
     "plain-sgd": Task(
         f"{MODELS}:narrow_mlp", f"{TINY}:clothes", 128, 4, "SGD", {"lr": 0.1}, f"{MODELS}:stairs"
     ),

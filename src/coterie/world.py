@@ -155,6 +155,7 @@ class World:
     step_exchange_bytes: int = 0  # of all of them
     share_slack: float = 0.0  # the fraction by which a batch's shortest sample is below average
     num_steps: float = 0.0  # of the whole run on one machine, or 0 if that is unknown
+    trades_quality: bool = False  # whether the user accepts a higher loss to finish sooner
     can_scale_steps: bool = True  # whether the optimizer suits scaled timed rounds
     max_load: float | None = None  # of such a round, if it has been measured; see `cost.drift`
     max_batch_factor: float | None = None  # of all agents' batches; see `cost.noise_scale`

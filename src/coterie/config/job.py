@@ -316,6 +316,9 @@ class Job(JobSection):
     exact: Flag = False
     """Whether to allow only strategies that equal training on one machine. `auto` then chooses
     neither local steps nor compression."""
+    trade_quality: Flag = False
+    """Whether `auto` may accept a higher loss to finish sooner. It then allows four times the drift
+    and the batch, and gives fixed rounds of local steps to jobs that cannot use timed ones."""
     loss_reduction: Literal["auto", "mean", "sum", "other"] = "auto"
     """Declares that a script's loss is a `mean` or a `sum` over independent samples, so that its
     loop may receive only its agent's samples. With `auto`, the loop sees whole batches. With

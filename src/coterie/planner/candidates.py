@@ -1,8 +1,9 @@
 """Lists the strategies and sets of agents to consider, few enough to predict every combination.
 
-A job that can use timed rounds gets only all-reduce and scaled timed rounds, whose cost in quality
-the run measures. Other jobs get fixed rounds of local steps instead, apart from those that cannot
-win: DyLU for similar speeds, fast-link groups if there are none, and gossip for few agents.
+By default, a job gets only all-reduce and scaled timed rounds, whose cost in quality the run
+measures. If it trades quality for time and cannot use timed rounds, it gets fixed rounds of local
+steps, apart from those that cannot win: DyLU for similar speeds, fast-link groups if there are
+none, and gossip for few agents.
 PowerSGD, sign compression, 4-bit gradients and single asynchronous updates are never offered,
 because they cost too much progress. If some agents cannot reach each other or latencies are high,
 the strategies are also offered with a server, together with Decoupled DiLoCo.
@@ -17,7 +18,7 @@ from functools import lru_cache
 from itertools import islice, product
 
 from coterie.leases import MIN_MEMBER_SAMPLES
-from coterie.planner.cost.drift import MIN_ROUND_STEPS
+from coterie.planner.cost.drift import MIN_ROUND_STEPS, max_job_steps
 from coterie.planner.cost.goodput import solo_samples_per_s
 from coterie.planner.cost.timed_rounds import max_total_batch
 from coterie.planner.partition.fast_link_groups import Groups, find_fast_link_groups, probe_time_s
@@ -56,7 +57,7 @@ def candidate_strategies(world: World, needs_local_steps: bool = False) -> tuple
     Fixed rounds last at most an epoch. With `needs_local_steps`, only strategies in which
     each agent's optimizer steps on its own gradients are listed, even if an epoch is a single step.
 
-    >>> strategies = candidate_strategies(World((), (), 64, 160, allows_timed=False))
+    >>> strategies = candidate_strategies(World((), (), 64, 160, trades_quality=True))
     >>> sorted({strategy.steps_per_sync for strategy in strategies})
     [1, 2, 3]
     >>> candidate_strategies(World((), (), batch=64, num_train=64), needs_local_steps=True)[0]
@@ -66,10 +67,11 @@ def candidate_strategies(world: World, needs_local_steps: bool = False) -> tuple
     if needs_local_steps:
         strategies = _strategies_for(world, step_counts or (1,))
         return tuple(filter(steps_on_own_gradients, strategies))
+    is_timed = world.allows_timed and world.can_scale_steps and len(world.devices) > 1
     # Timed rounds need agents that can reach each other.
-    has_fixed_local_steps = bool(world.cut_off) or not world.allows_timed
+    has_fixed_local_steps = world.trades_quality and (bool(world.cut_off) or not is_timed)
     fixed = _strategies_for(world, step_counts if has_fixed_local_steps else ())
-    if world.allows_timed and world.can_scale_steps and len(world.devices) > 1:
+    if is_timed:
         return fixed + _timed_strategies(_own_batches(world))
     return fixed
 
@@ -99,7 +101,8 @@ def _own_batches(world: World) -> tuple[int, ...]:
     """Return the batch sizes of the fastest agent, from an equal share up to the job's batch."""
     sizes = {world.batch * eighths // 8 for eighths in BATCH_EIGHTHS}
     sizes.add(world.batch // len(world.devices))
-    sizes.add(min(world.batch, max_total_batch(world) / len(world.devices)))
+    for_drift = max_job_steps(world, len(world.devices)) * world.batch / MIN_ROUND_STEPS
+    sizes.add(min(world.batch, min(max_total_batch(world), for_drift) / len(world.devices)))
     smallest = min(MIN_MEMBER_SAMPLES, world.batch)
     return tuple(sorted({max(smallest, int(size)) for size in sizes}))
 
@@ -107,7 +110,9 @@ def _own_batches(world: World) -> tuple[int, ...]:
 @lru_cache(maxsize=16)
 def _timed_strategies(own_batches: tuple[int, ...]) -> tuple[Strategy, ...]:
     packs: list[tuple[Transform, ...]] = [(), *((codec,) for codec in CODECS)]
-    return tuple(
+    # Single steps beat all-reduce only because an update, unlike a gradient, tolerates 4 bits.
+    single_steps = chain(Timed(1, scaled=True), CODECS[-1], Reduce(), Outer(1.0))
+    return single_steps, *(
         chain(Timed(num_steps, batch=own_batch, scaled=True), *pack, Reduce(), Outer(1.0))
         for num_steps, pack, own_batch in product(TIMED_STEP_COUNTS, packs, own_batches)
     )

@@ -202,7 +202,7 @@ def _price_all(
             each.has_dynamic_steps,
             is_even,
             each.min_members,
-            (each.strategy.is_timed, each.strategy.own_batch),
+            (each.strategy.is_timed, each.strategy.own_batch, each.strategy.has_single_steps),
         )
         key = (*rule, displaced_bytes(world, each))
         if (*rule, 0) not in cohorts:

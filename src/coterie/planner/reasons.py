@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, KeysView, Sequence
 from dataclasses import dataclass, replace
 
 from coterie.planner.cost.communication import StrategyProfile
-from coterie.planner.cost.drift import is_drift_binding, max_job_steps
+from coterie.planner.cost.drift import full_gain, is_drift_binding, max_job_steps
 from coterie.planner.cost.goodput import ideal_samples_per_s, world_for
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
@@ -22,6 +22,7 @@ from coterie.planner.partition.pipelines import explain_stages
 from coterie.runs.log.event_text import format_duration
 from coterie.runs.log.plan_text import capitalize, communication_time, relative_speed, strategy_name
 from coterie.sync.groups import Pipeline
+from coterie.sync.strategy import Strategy
 from coterie.world import Option, World
 
 MIN_EXPLAINED_WAITING = 0.005
@@ -38,7 +39,7 @@ def reasons(
     if len(chosen.members) > 1 and (strategy.has_local_steps or strategy.pack is not None):
         yield from _compare_every_step(feasible, chosen)
     yield _explain_shares(world, chosen)
-    yield from _explain_limits(world)
+    yield from _explain_limits(world, strategy)
     yield from _explain_data(world, chosen)
     yield from _explain_errors(world, chosen)
     yield from _explain_server(world, chosen)
@@ -65,11 +66,19 @@ def _describe_choice(world: World, chosen: PricedStrategy, lead: str) -> str:
     )
 
 
-def _explain_limits(world: World) -> Iterator[str]:
+def _explain_limits(world: World, strategy: Strategy) -> Iterator[str]:
     num_agents = len(world.devices)
-    if num_agents < 2 or not world.allows_timed:
+    if num_agents < 2:
         return
-    if not world.can_scale_steps:
+    can_measure = world.allows_timed and world.can_scale_steps and not world.cut_off
+    if not can_measure and (world.trades_quality or strategy.has_local_steps):
+        return
+    if world.cut_off or not world.allows_timed:
+        yield (
+            "Local steps are not used, because only timed rounds measure their cost in quality. To "
+            "accept a higher loss, set trade_quality=true."
+        )
+    elif not world.can_scale_steps:
         yield "Local steps are not used, because they keep the quality only with SGD and Adam."
     elif is_drift_binding(world):
         num_samples = max_job_steps(world, num_agents) * world.batch
@@ -146,10 +155,16 @@ def _explain_shares(world: World, chosen: PricedStrategy) -> str:
         return f"{next(iter(shares))} trains alone, and communicates only with the server."
     if len(devices) == 1:
         return f"{next(iter(shares))} trains alone, so there is no communication."
-    if chosen.profile.strategy.is_scaled:
+    if chosen.profile.strategy.has_single_steps:
         return (
-            f"The batch sizes ({listed}) add up to {sum(shares.values()) / world.batch:.2g} times "
-            f"the job's {world.batch}, and the learning rate is scaled to match."
+            f"The batch sizes ({listed}) add up to the job's {world.batch}, and the agents average "
+            "their weights after every step."
+        )
+    if chosen.profile.strategy.is_scaled:
+        factor = sum(shares.values()) / world.batch
+        return (
+            f"The batch sizes ({listed}) add up to {factor:.2g} times the job's {world.batch}, and "
+            f"each step goes up to {factor * full_gain(len(shares)):.2g} times as far as the job's."
         )
     if chosen.profile.strategy.is_timed:
         return f"With these batch sizes ({listed}), each agent takes steps at its own pace."

@@ -49,7 +49,7 @@ class TimeAccount:
         self._lost_s: dict[str, float] = {}
         self._batch = 0
         self._efficiency = 1.0  # the current plan's estimated progress per sample
-        self._has_pipelines = False
+        self._is_comparable = True  # whether the time of one agent to the same loss is known
 
     def _add(self, event: Event) -> None:
         self._now_s = max(self._now_s, event["time_s"])
@@ -67,7 +67,8 @@ class TimeAccount:
                 self._batch = world["batch"]
                 self._devices |= {each["name"]: Device(**each) for each in world["devices"]}
                 self._efficiency = event["chosen"].get("efficiency", 1.0)
-                self._has_pipelines |= "Pipeline(" in event["chosen"]["strategy"]
+                if "Pipeline(" in event["chosen"]["strategy"] or world.get("trades_quality"):
+                    self._is_comparable = False
             case "work":
                 self._add_work(name, event)
                 key = event["last_round"], event["num_steps"]
@@ -133,7 +134,7 @@ class TimeAccount:
         steps_s = {name: self._whole_step_s(device) for name, device in self._devices.items()}
         able = [name for name, each in self._devices.items() if each.max_batch >= self._batch]
         num_samples = sum(each["effective_samples"] for each in self._sums.values())
-        if len(self._sums) < 2 or self._has_pipelines or not (able and num_samples):
+        if len(self._sums) < 2 or not (self._is_comparable and able and num_samples):
             return None
         fastest = min(able, key=steps_s.__getitem__)
         step_s = steps_s[fastest]

@@ -123,6 +123,11 @@ class Strategy:
         return isinstance(self.local_steps, Timed) and self.local_steps.scaled
 
     @property
+    def has_single_steps(self) -> bool:
+        """Whether agents take one scaled step and wait for its exchange, so that none drifts."""
+        return self.is_scaled and self.steps_per_sync == 1
+
+    @property
     def own_batch(self) -> int:
         """The fastest agent's batch size, or 0 if the agents divide the job's batch."""
         return self.local_steps.batch if isinstance(self.local_steps, Timed) else 0

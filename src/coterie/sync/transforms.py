@@ -277,7 +277,8 @@ class Timed(Every):
             agents divide the job's batch.
         scaled: Whether to scale the steps of SGD or Adam, so that the agents' mean learns as much
             from each sample as one machine. The agents then measure how far they drift apart, and
-            the rounds are shortened if that would cost quality.
+            the rounds are shortened if that would cost quality. With `num_steps=1`, the agents wait
+            for each exchange instead, and do not drift.
 
     Raises:
         StrategyError: If an argument is out of range, or another argument of `Every` is given.
@@ -301,6 +302,8 @@ class Timed(Every):
                 f"The batch size in {self} must be a positive integer. Leave it out to divide the "
                 "job's batch among the agents."
             )
+        if not isinstance(self.scaled, bool):
+            raise StrategyError(f"`scaled` in {self} must be True or False.")
 
     @property
     def overlap_steps(self) -> int:

@@ -73,6 +73,7 @@ from coterie.training.optimizer_state import (
 from coterie.training.parameter_vector import ParameterVector, TrainedParameters, VoidGradient
 from coterie.training.pipeline_stages import Stage, criterion_on, split_task_model
 from coterie.training.random_state import RandomState, initial_seed
+from coterie.training.rare_features import RareFeatures
 from coterie.training.sample_order import (
     PositionOrder,
     SampleOrder,
@@ -176,6 +177,7 @@ class ModelLearner:
         self.stated_weight: float | None = None  # the sum of these since it was last reset
         self.observe_gradient: Callable[[], None] | None = None  # in each local step
         self._loss_scale = LossScale()
+        self._rare_features = RareFeatures()
         self._stages: dict[tuple[str, ...], tuple[Stage, ...]] = {}
 
     def _make_evaluator(self) -> PolicyEvaluator | None:
@@ -430,6 +432,8 @@ class ModelLearner:
             for batch in batches:
                 with updating:
                     step_with_closure(self.optimizer, functools.partial(closure, batch))
+                if scale is not None:
+                    self._rare_features.lengthen_step(self.optimizer, scale.num_agents)
                 self.is_updating = False
         return losses
 

@@ -9,6 +9,7 @@ second moment valid when the batch size changes.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
@@ -18,12 +19,17 @@ from torch.optim import SGD, Adam, Optimizer
 
 from coterie.machine.dependencies.torch_internals import foreach_mul_
 
+# Adam's first steps have the full length whatever the noise, so they need no compensation for it.
+NUM_FIRST_STEPS = 24
+
 
 class StepScale(NamedTuple):
     """The factors of one local step."""
 
     progress: float  # the steps of the job that it stands for
     gradient: float  # the square root of its batch size divided by the job's
+    num_agents: int = 1
+    num_steps: float = math.inf  # that the job has taken before it
 
 
 def can_scale_steps(optimizer: Optimizer) -> bool:
@@ -49,9 +55,12 @@ def scaled_step(optimizer: Optimizer, scale: StepScale) -> Iterator[None]:
     if gradients and scale.gradient != 1:
         with torch.no_grad():
             foreach_mul_(gradients, scale.gradient)
+    divisor = scale.gradient
+    if isinstance(optimizer, Adam):
+        divisor += (1 - divisor) * max(0.0, 1 - scale.num_steps / NUM_FIRST_STEPS)
     originals = [(group["lr"], group["weight_decay"]) for group in groups]
     for group, (rate, decay) in zip(groups, originals, strict=True):
-        group["lr"] = rate * scale.progress / scale.gradient
+        group["lr"] = rate * scale.progress / divisor
         group["weight_decay"] = decay * scale.gradient
     try:
         yield

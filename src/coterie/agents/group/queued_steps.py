@@ -79,10 +79,11 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
     global_params_N = member.global_params().to(learner.trained.device) if mu else None
     scale = None
     load = 0.0
-    if lease.scaling is not None:
-        gain, job_steps, job_batch = lease.scaling
-        progress = gain * job_steps * size / lease.batch
-        scale = StepScale(progress, gradient=math.sqrt(size / job_batch))
+    if queue.newest is not None and queue.newest.scaling is not None:
+        gain, job_steps, job_batch, _ = queue.newest.scaling
+        progress = gain * job_steps * size / queue.newest.batch
+        num_agents = len(member.membership.members)
+        scale = StepScale(progress, math.sqrt(size / job_batch), num_agents, group_step)
         load = gain * progress
     run = partial(learner.step, indices, mu, global_params_N, is_counted=False, scale=scale)
     computing_since_s = yield effects.Now(awaits_device=False)

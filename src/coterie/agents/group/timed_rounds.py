@@ -39,7 +39,7 @@ def end_round(member: GroupMember, order: EndRound) -> EffectGenerator[None]:
         if order.is_last:
             yield from exchange.run()
         else:
-            yield from _exchange_beside_steps(member, exchange)
+            yield from _exchange_beside_steps(member, queue, exchange)
     except Aborted:
         if exchange.result is not None:  # It was complete before the end of the current step.
             yield from _commit(member, queue, exchange, began_s)
@@ -48,14 +48,18 @@ def end_round(member: GroupMember, order: EndRound) -> EffectGenerator[None]:
         yield from _commit(member, queue, exchange, began_s)
 
 
-def _exchange_beside_steps(member: GroupMember, exchange: TimedExchange) -> EffectGenerator[None]:
+def _exchange_beside_steps(
+    member: GroupMember, queue: StepQueue, exchange: TimedExchange
+) -> EffectGenerator[None]:
     """Train during the exchange. After scaled steps, the first gradient measures their drift."""
     if any(step.load for step in exchange.steps):
         member.learner.observe_gradient = exchange.probe.observe_gradient
+    queue.num_probed = len(exchange.steps) if exchange.order.is_probe else 0
     try:
         yield from beside_steps(member, exchange.run())
     finally:
         member.learner.observe_gradient = None
+        queue.num_probed = 0
 
 
 def _commit(

@@ -50,7 +50,9 @@ class StepQueue:
     def __init__(self, queue_id: str, learner: ModelLearner) -> None:
         self.id = queue_id
         self.batches: deque[QueuedBatch] = deque()
+        self.newest: QueuedLease | None = None  # Its scaling applies to all batches at once.
         self.taken: list[TakenStep] = []
+        self.num_probed = 0  # of these, which the next step measures while they are exchanged
         self.unreported: list[TakenStep] = []  # of the current lease
         self.has_unfinished_step = False  # It stays set if a step raises an error.
         self.num_finished = 0  # leases
@@ -67,14 +69,19 @@ class StepQueue:
 
     @property
     def can_step(self) -> bool:
-        """Whether there is a batch to train on."""
-        return bool(self.batches) and not self.failure
+        """Whether there is a batch to train on now."""
+        if self.failure or not self.batches or self.newest is None:
+            return False
+        # The coordinator ends the round only if it has heard of all these steps.
+        has_steps = len(self.taken) > self.num_probed and not self.unreported
+        return not (self.newest.waits and has_steps)
 
     def add(self, lease: QueuedLease) -> None:
         """Append a lease if it is the next one of this queue, and read its samples ahead."""
         if (lease.queue, lease.number) != (self.id, self._num_received):
             return
         self._num_received += 1
+        self.newest = lease
         rest = lease.spans
         steps_per_sample = (lease.last_step - lease.first_step) / count_positions(rest)
         while num_left := count_positions(rest):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
+from coterie.coordinator.decisions.quality_limits import is_plan_held_back
 from coterie.coordinator.state.run_state import Run
 from coterie.planner.cost.goodput import predict
 from coterie.planner.cost.round_errors import STEPS, round_kind
@@ -59,7 +60,7 @@ def record_prediction_error(run: Run) -> None:
         for each in world.devices
     )
     follows_plan = not (run.batch_division and run.batch_division.cuts == "untested")
-    follows_plan &= not run.is_data_arriving
+    follows_plan &= not (run.is_data_arriving or is_plan_held_back(run))
     if follows_plan and num_samples > 0 and len(devices) == len(plan.shares):
         world = replace(world, devices=devices, time_factors=())
         predicted_per_s = predict(world, run.layout, strategy, plan.shares).throughput_per_s

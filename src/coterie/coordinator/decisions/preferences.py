@@ -70,19 +70,20 @@ def prefer_all_timed(decision: Decision) -> Decision:
 
 
 def prefer_common_steps(decision: Decision) -> Decision:
-    """Keep all-reduce unless local steps on fewer agents gain much.
+    """Keep an exchange after each step, unless several local steps on fewer agents gain much.
 
-    Such a plan is at the limit of its drift, and both changes have to move the optimizer's state.
+    Such a plan is at the limit of its drift, and agents that return have to receive the state.
     """
     best = decision.chosen
     common = [
         option
         for option in decision.rejected
         if len(option.shares) > len(best.shares)
-        and not (option.refused or parse(option.strategy).has_local_steps)
+        and not option.refused
+        and parse(option.strategy).steps_per_sync == 1
         and (1 + MIN_LOCAL_GAIN) * option.goodput_per_s > best.goodput_per_s
     ]
-    if not (common and parse(best.strategy).is_scaled and decision.world.max_load):
+    if not (common and parse(best.strategy).steps_per_sync > 1 and decision.world.max_load):
         return decision
     other = max(common, key=lambda option: option.goodput_per_s)
     return _choose_instead(decision, other, MIN_LOCAL_GAIN)

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from statistics import fmean
 
+from coterie.coordinator.decisions.timed_support import queue_batches
 from coterie.coordinator.state.run_state import Run
-from coterie.planner.cost.drift import MIN_ROUND_STEPS, full_gain, load_of, max_job_steps
+from coterie.leases import MIN_MEMBER_SAMPLES
+from coterie.planner.cost.drift import (
+    MIN_ROUND_STEPS,
+    SINGLE_STEP_FACTOR,
+    full_gain,
+    load_of,
+    max_job_steps,
+)
 from coterie.planner.cost.member_trust import UpdateNorms
 from coterie.planner.cost.noise_scale import signal_to_noise
 from coterie.planner.cost.timed_rounds import max_total_batch
@@ -26,7 +34,9 @@ def record_round(run: Run, reports: Iterable[RoundReport]) -> None:
         return
     step = run.progress.ledger.num_steps
     samples = [report.num_samples for report, _ in trained]
-    run.measurements.drift.num_rounds += 1
+    is_single = all(report.num_steps == 1 for report, _ in trained) and _agents_wait(run)
+    meter = run.measurements.drift
+    meter.count_round(is_single)
 
     # An agent that had no batch during the exchange has not measured its drift.
     known = [(each.drift, report.num_samples) for report, each in trained if each.drift is not None]
@@ -34,8 +44,10 @@ def record_round(run: Run, reports: Iterable[RoundReport]) -> None:
         drift = fmean([value for value, _ in known], [num for _, num in known])
         loss = fmean([report.loss for report, _ in trained], samples)
         load = fmean([each.load for _, each in trained], samples) * (len(trained) + 1)
+        if is_single:
+            load /= SINGLE_STEP_FACTOR
         if math.isfinite(drift + loss + load):
-            run.measurements.drift.add(drift, loss, load, run.learning_rate, len(trained), step)
+            meter.add(drift, loss, load, run.learning_rate, len(trained), step)
 
     updates = [UpdateNorms(*report.norms) for report, _ in trained if report.norms]
     if len(updates) > 1 and (signal := signal_to_noise(updates)) is not None:
@@ -46,27 +58,49 @@ def record_round(run: Run, reports: Iterable[RoundReport]) -> None:
 
 
 def limit_queues(run: Run) -> None:
-    """Set the gain of the next steps, and the samples that a round may have."""
+    """Set the gain of the next steps and the samples of a round, or fall back to single steps."""
     queues = run.progress.queues
     if not run.planning.is_scaled:
         queues.scaling = None
         queues.max_round_samples = math.inf
         return
-    num_agents = len(queues.shares)
-    batch = sum(queues.shares.values())
     world = _with_current_limits(run)
+    meter = run.measurements.drift
+    meter.forget_if_old(run.progress.ledger.num_steps, world.run_steps)
+    num_agents = len(queues.shares)
+    is_unsafe = num_agents > 1 and (not meter.is_known or _drifts_too_fast(run, world))
+    if is_unsafe or _has_single_steps(run):
+        queues.shares = queue_batches(run, _within_batch(queues.shares, world.batch))
+        queues.max_round_samples = batch = sum(queues.shares.values())
+        queues.scaling = LeaseScaling(1.0, batch / world.batch, world.batch, waits=True)
+        return
+    batch = sum(queues.shares.values())
     allowed_samples = max_job_steps(world, num_agents) * world.batch
+    allowed_samples = min(allowed_samples, meter.trusted_steps * batch)
     queues.max_round_samples = max(allowed_samples, MIN_ROUND_STEPS * batch)
 
     gain = full_gain(num_agents)
-    load = _shortest_load(run)
-    max_load = min(run.measurements.drift.trusted_load, world.max_load or math.inf)
-    for_drift = gain * math.sqrt(max_load / load)
+    for_drift = gain * math.sqrt((world.max_load or math.inf) / _shortest_load(run))
     for_noise = gain * (world.max_batch_factor or 1.0) * world.batch / batch
-    # A part of the margin remains, which makes up for the low gain of the first rounds.
-    for_noise = max(for_noise, math.sqrt(gain))
-    job_steps = queues.samples_per_step / world.batch
-    queues.scaling = LeaseScaling(min(gain, for_drift, for_noise), job_steps, world.batch)
+    # A gain below 1 would skip a part of the user's schedule, such as its warm-up.
+    gain = max(1.0, min(gain, for_drift, for_noise))
+    queues.scaling = LeaseScaling(gain, queues.samples_per_step / world.batch, world.batch)
+
+
+def is_probe_due(run: Run) -> bool:
+    """Return whether agents that wait for their exchanges should measure the drift in this one."""
+    if not _agents_wait(run):
+        return False
+    step = run.progress.ledger.num_steps
+    return run.measurements.drift.is_probe_due(_with_current_limits(run), step)
+
+
+def is_plan_held_back(run: Run) -> bool:
+    """Return whether the last rounds have had fewer steps than the plan, to measure the drift."""
+    strategy = run.planning.strategy
+    if strategy is None or not strategy.is_scaled or strategy.has_single_steps:
+        return False
+    return run.measurements.drift.trusted_steps <= 2 * strategy.steps_per_sync
 
 
 def exceeded_limit(run: Run) -> str:
@@ -101,12 +135,33 @@ def is_plan_unsafe(run: Run) -> bool:
 
 def _exceeded_in(run: Run, world: World) -> str:
     assert run.planning.plan is not None
-    if world.max_load and _shortest_load(run) > MAX_LOAD_EXCESS * world.max_load:
+    if _has_single_steps(run):
+        return ""
+    if _drifts_too_fast(run, world):
         return "the agents' weights drift apart too fast"
     shares = run.planning.plan.shares
     if sum(shares.values()) - len(shares) > MAX_BATCH_EXCESS * max_total_batch(world):
         return "the gradients have too little noise for this batch"
     return ""
+
+
+def _drifts_too_fast(run: Run, world: World) -> bool:
+    return _shortest_load(run) > MAX_LOAD_EXCESS * (world.max_load or math.inf)
+
+
+def _within_batch(shares: Mapping[str, int], batch: int) -> dict[str, int]:
+    """Shrink the agents' batch sizes in proportion, until they add up to about `batch`."""
+    factor = batch / max(batch, sum(shares.values()))
+    return {n: max(min(s, MIN_MEMBER_SAMPLES), round(factor * s)) for n, s in shares.items()}
+
+
+def _agents_wait(run: Run) -> bool:
+    scaling = run.progress.queues.scaling
+    return scaling is not None and scaling.waits
+
+
+def _has_single_steps(run: Run) -> bool:
+    return run.planning.strategy is not None and run.planning.strategy.has_single_steps
 
 
 def _with_current_limits(run: Run) -> World:

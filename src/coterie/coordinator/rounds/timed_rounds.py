@@ -9,7 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 
 from coterie.coordinator.decisions.measurements import record_exchange
-from coterie.coordinator.decisions.quality_limits import is_plan_unsafe, limit_queues, record_round
+from coterie.coordinator.decisions.quality_limits import (
+    is_plan_unsafe,
+    is_probe_due,
+    limit_queues,
+    record_round,
+)
 from coterie.coordinator.decisions.replanning import announce_approximation
 from coterie.coordinator.rounds.compare_weights import (
     is_check_due,
@@ -101,7 +106,7 @@ def train_timed_for(run: Run, shares: Mapping[str, int], seconds: float) -> Step
 
 def _is_round_due(run: Run) -> bool:
     queues = run.progress.queues
-    if any(queue.has_failed for queue in queues.by_agent.values()):
+    if any(queue.has_failed or queue.awaits_round for queue in queues.by_agent.values()):
         return True
     if not queues.num_trained:
         return False
@@ -186,6 +191,7 @@ def _issue_round(run: Run, is_last: bool) -> EndRound:
         batch=run.job.batch,
         strategy=queues.strategy,
         is_last=is_last,
+        is_probe=is_probe_due(run),
         trust=run.planning.trust,
         digest=is_checked,
         sketch=is_checked and may_round_differently(run),

@@ -40,6 +40,11 @@ class AgentQueue:
         """The samples that the agent is known to have trained since the last committed round."""
         return max(0, self.num_held - self.num_waiting)
 
+    @property
+    def awaits_round(self) -> bool:
+        """Whether the agent takes its next step only after an exchange."""
+        return bool(self.num_trained and self.unfinished and self.unfinished[-1].waits)
+
     def record(self, progress: QueueProgress) -> None:
         """Record the agent's finished leases and its speed."""
         self.has_failed |= progress.has_failed

@@ -37,6 +37,7 @@ from coterie.world import Link, World
 
 PROBE_S = 0.6  # how long agents time their steps
 MAX_PRICED_EPOCHS = 100.0  # assumed for a run without a limit in epochs, steps or minutes
+TRADED_LIMIT_FACTOR = 4.0  # of the drift and the batch, in a job with `trade_quality`
 
 
 class Run(BaseRun):
@@ -206,6 +207,7 @@ class Run(BaseRun):
             num_step_exchanges=division.num_exchanges if division else 0,
             step_exchange_bytes=division.exchanged_bytes if division else 0,
             share_slack=0.0 if self.job.deterministic else share_slack(costs, batch),
+            trades_quality=self.job.trade_quality,
             can_scale_steps=all(m.ready.can_scale_steps for m in members if m.ready),
             has_only_gpus=all(m.hello.device != "cpu" for m in members),
         )
@@ -224,6 +226,9 @@ class Run(BaseRun):
         step = self.progress.ledger.num_steps
         max_load = self.measurements.drift.max_load(self.learning_rate, step)
         max_batch_factor = self.measurements.noise.max_batch_factor(step)
+        if world.trades_quality:
+            max_load = max_load and TRADED_LIMIT_FACTOR * max_load
+            max_batch_factor *= TRADED_LIMIT_FACTOR
         return replace(world, max_load=max_load, max_batch_factor=max_batch_factor)
 
     def keeps_samples(self, name: str) -> bool:

@@ -113,6 +113,7 @@ def _job_request(job: Job, cluster: Cluster, load: JobStepCost | None) -> JobReq
         world = other.for_job(job.name).world(job.batch, num_train, layout.size, load, on)
         world = with_run_length(world, job.until, job.has_patience)
         world = replace(world, allows_timed=allows_timed, can_scale_steps=can_scale_steps)
+        world = replace(world, trades_quality=job.trade_quality)
         return replace(world, chain=chain, use_all=job.agents.use_all)
 
     claim = cluster.tasks.get(job.name, PrioritizedJob())

@@ -8,6 +8,9 @@ the learning rate and to the *load* of a round:
 
 The gain is the mean's progress for each sample, relative to one machine's. The agents measure their
 drift in every round, which gives the largest load whose drift is at most `MAX_DRIFT` of the loss.
+
+Even a few local steps at a high rate can do lasting harm. Until the drift is known, the agents
+therefore take single steps on the job's batch, and overlap only some of them with an exchange.
 """
 
 from __future__ import annotations
@@ -18,14 +21,18 @@ from dataclasses import dataclass
 from coterie.world import World
 
 MAX_DRIFT = 0.055  # A model's loss rises by far less than its agents' drift.
-MIN_ROUNDS = 60  # of a run, so that its schedule and the measurements change little within one
+MIN_ROUNDS = 30  # of a run, so that its schedule and the measurements change little within one
 MIN_ROUND_STEPS = 2  # One of them hides the exchange.
-# An agent's second moment has seen fewer samples, which shortens Adam's steps for rare features.
-GAIN_MARGIN = 0.5
-FIRST_LOAD = 2.0  # Full steps can kill units in the first rounds, before anything is measured.
-FIRST_LOAD_GROWTH = 4.0  # in each round
+# This makes up for the drift and the larger batch. A model that overfits loses by more.
+GAIN_MARGIN = 0.2
 SMOOTHING = 0.8
 MAX_LOAD_GROWTH = 1.3  # in each round, because a low drift may be noise
+NUM_NEEDED_PROBES = 3
+FIRST_PROBE_STEP = 10  # The first steps of a run are the most fragile.
+PROBE_INTERVALS = 2, 16  # in single steps, before and after the drift is known
+MAX_PROBE_EXCESS = 2.0  # of the limit, by the drift that is expected of a probe
+MAX_AGE_ROUNDS = 4  # of the longest kind, after which the drift is no longer known
+SINGLE_STEP_FACTOR = 2.5  # With momentum, longer rounds drift this much more for their load.
 MIN_AGE_STEPS = 20.0  # An earlier measurement ages like one at this step.
 
 
@@ -33,7 +40,7 @@ def full_gain(num_agents: float) -> float:
     """Return the gain of a group whose drift is within the limit.
 
     >>> full_gain(1), full_gain(8)
-    (1.0, 1.4375)
+    (1.0, 1.175)
     """
     return 1 + GAIN_MARGIN * (1 - 1 / num_agents)
 
@@ -71,11 +78,18 @@ class DriftMeter:
     (2.5, 25.0)
     """
 
-    num_rounds: int = 0  # including those without a measurement
+    num_single_rounds: int = 0
+    num_long_rounds: int = 0  # with several local steps, since the last single one
+    _num_recent: int = 0  # measurements
     _drift: float = 0.0  # a moving sum
     _exposure: float = 0.0  # the same of the product of loss, load and learning rate
     _max_exposure: float = math.inf  # the largest product of load and learning rate
     _step: float = MIN_AGE_STEPS  # of the last measurement
+
+    def count_round(self, is_single: bool) -> None:
+        """Count a round, whether or not it has measured the drift."""
+        self.num_single_rounds += is_single
+        self.num_long_rounds = 0 if is_single else self.num_long_rounds + 1
 
     def add(
         self, drift: float, loss: float, load: float, rate: float, num_agents: float, step: float
@@ -90,6 +104,26 @@ class DriftMeter:
         if self._drift > 0 and self._exposure > 0:
             self._max_exposure = min(self._max_exposure, MAX_DRIFT * self._exposure / self._drift)
         self._step = max(MIN_AGE_STEPS, step)
+        self._num_recent += 1
+
+    def forget_if_old(self, step: float, run_steps: float) -> None:
+        """Require new measurements if there has been none for long."""
+        if step - self._step > MAX_AGE_ROUNDS * max(run_steps / MIN_ROUNDS, PROBE_INTERVALS[1]):
+            self._num_recent = 0
+
+    @property
+    def is_known(self) -> bool:
+        """Whether there are enough recent measurements to allow longer rounds."""
+        return self._num_recent >= NUM_NEEDED_PROBES
+
+    def is_probe_due(self, world: World, step: int) -> bool:
+        """Return whether the single step after this one should overlap with the exchange."""
+        if step < min(FIRST_PROBE_STEP, world.run_steps / MIN_ROUNDS):
+            return False
+        load = (len(world.devices) + 1) / SINGLE_STEP_FACTOR
+        if load > MAX_PROBE_EXCESS * (world.max_load or math.inf):
+            return False  # The probe itself would do harm.
+        return self.num_single_rounds % PROBE_INTERVALS[self.is_known] == 0
 
     def max_load(self, rate: float, step: float) -> float | None:
         """Return the largest load at this learning rate, or None if no limit is known."""
@@ -99,6 +133,6 @@ class DriftMeter:
         return load if math.isfinite(load) else None
 
     @property
-    def trusted_load(self) -> float:
-        """The largest load that the number of rounds so far justifies."""
-        return FIRST_LOAD * FIRST_LOAD_GROWTH ** min(self.num_rounds, 30)
+    def trusted_steps(self) -> float:
+        """The local steps that a round may have, so that rounds only double in length."""
+        return MIN_ROUND_STEPS * 2.0 ** min(self.num_long_rounds, 30)

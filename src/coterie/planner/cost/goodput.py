@@ -187,7 +187,7 @@ def shares_for(world: World, layout: Layout, strategy: Strategy) -> dict[str, in
         return pipeline_shares(world.batch, tuple(device.name for device in world.devices))
     if strategy.own_batch:
         return own_batches(strategy.own_batch, world.devices)
-    if strategy.is_timed:
+    if strategy.is_timed and not strategy.has_single_steps:
         shares = timed_shares(world.batch, world.devices)
     elif strategy.has_dynamic_steps:
         shares = dynamic_step_shares(world.batch, world.devices)

@@ -20,14 +20,15 @@ from coterie.planner.cost.communication import (
     mean_s,
     transfer_times_s,
 )
-from coterie.planner.cost.drift import MIN_ROUND_STEPS, MIN_ROUNDS, max_job_steps
-from coterie.planner.cost.round_errors import round_kind, time_factor
+from coterie.planner.cost.drift import MIN_ROUND_STEPS, max_job_steps
+from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
 from coterie.planner.cost.statistical_efficiency import conservative_efficiency
 from coterie.world import FIRST_SYNC_OVERHEAD_S, Option, World
 
 MIN_ROUND_S = 0.1  # The coordinator takes part in every round.
 NUM_TALLIES = 2  # which precede the updates
-MIN_RUN_STEPS = MIN_ROUNDS * MIN_ROUND_STEPS
+NUM_ORDER_MESSAGES = 2  # between a single step and its exchange
+MIN_RUN_STEPS = 120  # The limits are measured only during the first rounds.
 PROGRESS_COST_AT_LIMIT = 0.02  # Among plans that are about as fast, this favours less drift.
 MIN_BATCH_LIMIT = 1.4  # Unequal agents' batches cannot add up to exactly the job's.
 AGENTS_COST = 0.01  # This leaves out an agent that would add drift, but hardly any speed.
@@ -48,7 +49,10 @@ def predict_timed(profile: StrategyProfile, cohort: Cohort) -> Option:
     shortest_s = transfer_s + cohort.step_s  # An exchange begins after the longest step.
     num_samples = max(shortest_s, MIN_ROUND_S) * samples_per_s
     num_samples = max(num_samples, profile.steps_per_sync * cohort.batch)
-    if profile.strategy.is_scaled:
+    if profile.strategy.has_single_steps:
+        num_samples = cohort.batch
+        efficiency = 1 - PROGRESS_COST_AT_LIMIT
+    elif profile.strategy.is_scaled:
         max_samples = max(_max_samples(cohort), MIN_ROUND_STEPS * cohort.batch)
         num_samples = min(num_samples, max_samples)
         efficiency = 1 - PROGRESS_COST_AT_LIMIT * num_samples / max_samples
@@ -58,6 +62,10 @@ def predict_timed(profile: StrategyProfile, cohort: Cohort) -> Option:
         efficiency = conservative_efficiency(profile, cohort) / math.sqrt(batch_factor)
 
     compute_s = num_samples / samples_per_s
+    if profile.strategy.has_single_steps:
+        compute_s = cohort.step_s + NUM_ORDER_MESSAGES * cohort.link_speed.latency_s
+        compute_s *= 1 + waiting_fraction(world.fluctuation, cohort.num_members)
+        shortest_s = transfer_s + compute_s
     waiting_s = max(0.0, shortest_s - compute_s)
     num_rounds = world.run_steps * world.batch / num_samples
     # No step follows the last round.
@@ -82,6 +90,10 @@ def keeps_quality(profile: StrategyProfile, cohort: Cohort) -> bool:
     rounding = cohort.num_members - 1
     if cohort.num_members < 2 or cohort.batch + rounding < world.batch:
         return False  # A smaller batch than the job's would add noise to every step.
+    if world.run_steps < MIN_RUN_STEPS:
+        return False
+    if profile.strategy.has_single_steps:
+        return cohort.batch <= world.batch and cohort.step_s >= MIN_ROUND_S / 2
     if cohort.batch - rounding > max_total_batch(world):
         return False
     return profile.steps_per_sync * cohort.batch <= _max_samples(cohort)

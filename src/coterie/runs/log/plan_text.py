@@ -60,7 +60,7 @@ def strategy_name(expression: str) -> str:
     if not (names and expression.startswith("chain(")):
         return expression
     details = [
-        f"{_STEP_QUALIFIERS.get(kind, '')}{num} local step{'' if num == '1' else 's'}"
+        "1 local step" if num == "1" else f"{_STEP_QUALIFIERS.get(kind, '')}{num} local steps"
         for kind, num in re.findall(r"(Every|DyLU|Timed)\((\d+)", expression)
     ]
     details += variant_names(expression)

@@ -20,11 +20,12 @@ class OpenQueue(WireMessage):
 
 
 class LeaseScaling(NamedTuple):
-    """How to scale the steps of a lease. See `training.step_scaling`."""
+    """How to scale the steps of a queue. See `training.step_scaling`."""
 
     gain: float  # the group's progress for each sample, relative to one machine's
     job_steps: float  # that the group trains while an agent trains a whole batch
     job_batch: int
+    waits: bool = False
 
 
 class QueuedLease(WireMessage):
@@ -42,6 +43,11 @@ class QueuedLease(WireMessage):
     epoch_scores: dict[str, float] = Field(default_factory=dict)
     anchor_epoch: int | None = None
     scaling: LeaseScaling | None = None
+
+    @property
+    def waits(self) -> bool:
+        """Whether the agent begins its next lease only once its steps are committed."""
+        return self.scaling is not None and self.scaling.waits
 
 
 class KeepChunks(WireMessage):
@@ -74,6 +80,7 @@ class EndRound(WireMessage):
     batch: int  # the samples that count as one step
     strategy: str
     is_last: bool = False  # whether the queue is closed with this round
+    is_probe: bool = False  # whether an agent that would wait takes one step during the exchange
     trust: dict[str, float] = Field(default_factory=dict)  # this and the next two are as in `Block`
     digest: bool = False
     sketch: bool = False
