@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from functools import cache, partial
+from itertools import cycle
 from typing import NamedTuple
 
 import pytest
@@ -21,7 +22,20 @@ from tests.engines.conftest import job
 
 NUM_TRAIN, BATCH, NUM_EPOCHS = 2_400, 48, 4
 TIMED = "chain(Timed(4), ErrorFeedback(Int4()), Reduce(), Outer(0.9, 0.3, nesterov=True))"
-STRATEGIES = ["all-reduce", "all-reduce-int8", "diloco(8)", TIMED]
+SERVER = "chain(Reduce(transport='server'))"
+SCALED = "chain(Timed({}, batch={}, scaled=True), {}Reduce(), Outer(1.0))"
+SHORTEST = SCALED.format(1, 16, "")
+# `auto` chooses among these, and changes between them.
+STRATEGIES = [
+    "auto",
+    "all-reduce",
+    "all-reduce-fp16",
+    "all-reduce-int8",
+    SERVER,
+    SHORTEST,
+    SCALED.format(2, 16, "ErrorFeedback(Int8()), "),
+    SCALED.format(4, 24, "ErrorFeedback(Int4()), "),
+]
 OPTIMIZERS = {
     "sgd": partial(torch.optim.SGD, lr=0.05, momentum=0.9),
     "adam": partial(torch.optim.Adam, lr=0.01),
@@ -38,22 +52,34 @@ def network():
     return nn.Sequential(nn.Linear(20, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Linear(32, 5))
 
 
+def rare_samples():
+    """Return a regression in which one sample in 300 has a target that is 30 times as large."""
+    generator = torch.Generator().manual_seed(1)
+    inputs = torch.randn(NUM_TRAIN, 20, generator=generator)
+    is_rare = torch.rand(NUM_TRAIN, 1, generator=generator) < 1 / 300
+    pairs = TensorDataset(inputs, inputs[:, :5] * (1 + 29 * is_rare))
+    return Supervised("t", network, pairs, pairs, nn.functional.mse_loss, metrics={})
+
+
 class Fault(NamedTuple):
     agent: str
     place: str  # "outputs", "activations" or "gradient"
     factor: float
-    first_step: int
+    first_step: int  # in steps of a third of the batch
     num_steps: int = 10**9
 
     def install(self, patch):
         begin = GroupMember.__post_init__
-        num_calls = 0
+        num_samples = 0
+        spoiled = []
 
         def spoil(module, _, outputs):
-            nonlocal num_calls
-            num_calls += module.training
-            if not (module.training and 0 <= num_calls - self.first_step < self.num_steps):
+            nonlocal num_samples
+            num_samples += module.training * len(outputs)
+            has_begun = num_samples >= self.first_step * BATCH / 3
+            if not (module.training and has_begun and len(spoiled) < self.num_steps):
                 return outputs
+            spoiled.append(num_samples)
             if self.place == "gradient":
                 outputs.register_hook(lambda gradient: gradient * self.factor)
                 return outputs
@@ -66,12 +92,14 @@ class Fault(NamedTuple):
                 layer.register_forward_hook(spoil)
 
         patch.setattr(GroupMember, "__post_init__", begin_faulty)
+        return spoiled
 
 
-def train(strategy, optimizer, names="abc", **given):
-    devices = tuple(Device(name, 0.02, 0.004, 10**6) for name in names)
+def train(strategy, optimizer, names="abc", slowdowns=(1,), task=None, **given):
+    paces = zip(names, cycle(slowdowns))
+    devices = tuple(Device(name, 0.02 * k, 0.004 * k, 10**6) for name, k in paces)
     links = tuple(Link(x, y, 1e-5, 1e9) for i, x in enumerate(names) for y in names[i + 1 :])
-    task = Supervised("t", network, points(NUM_TRAIN, 1), points(1_000, 2), metrics={})
+    task = task or Supervised("t", network, points(NUM_TRAIN, 1), points(1_000, 2), metrics={})
     with torch.random.fork_rng(devices=[]):
         made = job(strategy, NUM_EPOCHS, batch=BATCH, agents={"use_all": True}, **given)
         setup = LearnerSetup(task, OPTIMIZERS[optimizer])
@@ -98,8 +126,9 @@ def healthy_loss(strategy, optimizer, names):
 def check(monkeypatch, fault, strategy, optimizer, names="abc"):
     groups = names, names.replace(fault.agent, "")
     expected = max(healthy_loss(strategy, optimizer, each) for each in groups)
-    fault.install(monkeypatch)
+    spoiled = fault.install(monkeypatch)
     run, events = train(strategy, optimizer, names)
+    assert spoiled
     assert run.failure == ""
     assert blamed(events) <= {fault.agent}
     assert last_loss(events) < 1.25 * expected  # Another order of the samples changes it by 15 %.
@@ -108,29 +137,7 @@ def check(monkeypatch, fault, strategy, optimizer, names="abc"):
     return events
 
 
-def mark_if_merged(seed):
-    reason = "The fault stays below the limit for outliers, and still harms the model."
-    is_merged = seed in (3, 32, 49)
-    return pytest.param(seed, marks=pytest.mark.xfail(is_merged, reason=reason, strict=True))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("strategy", STRATEGIES)
-@pytest.mark.parametrize("names", ["ab", "abc"])
-def test_an_exploding_agent_is_named_and_does_no_harm(monkeypatch, strategy, names):
-    events = check(monkeypatch, Fault("b", "gradient", 1e6, 100), strategy, "sgd", names)
-    assert blamed(events) == {"b"}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["all-reduce", TIMED])
-def test_exploding_batch_statistics_are_not_merged(monkeypatch, strategy):
-    check(monkeypatch, Fault("b", "activations", 1e6, 150, 20), strategy, "sgd")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [mark_if_merged(seed) for seed in range(50)])
-def test_a_seeded_fault_does_no_harm(monkeypatch, seed):
+def seeded_case(seed):
     rng = random.Random(seed)
     fault = Fault(
         agent=rng.choice("abc"),
@@ -139,7 +146,62 @@ def test_a_seeded_fault_does_no_harm(monkeypatch, seed):
         first_step=rng.randrange(1, 180),
         num_steps=rng.choice([1, 10, 10**9]),
     )
-    check(monkeypatch, fault, rng.choice(STRATEGIES), rng.choice(["sgd", "adam"]))
+    return fault, STRATEGIES[seed % len(STRATEGIES)], rng.choice(["sgd", "adam"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["all-reduce", "all-reduce-int8", "diloco(8)", SERVER, TIMED])
+@pytest.mark.parametrize("names", ["ab", "abc"])
+def test_an_exploding_agent_is_named_and_does_no_harm(monkeypatch, strategy, names):
+    events = check(monkeypatch, Fault("b", "gradient", 1e6, 100), strategy, "sgd", names)
+    assert blamed(events) == {"b"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["all-reduce", SERVER, TIMED])
+def test_exploding_batch_statistics_are_not_merged(monkeypatch, strategy):
+    check(monkeypatch, Fault("a", "activations", 1e6, 150, 20), strategy, "sgd")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(50))
+def test_a_seeded_fault_does_no_harm(monkeypatch, seed):
+    check(monkeypatch, *seeded_case(seed))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "strategy"),
+    [
+        (Fault("a", "gradient", 10**1.5, 155, 10), "all-reduce"),
+        (Fault("a", "outputs", 10**1.5, 179, 1), TIMED),
+        (Fault("a", "activations", -(10**0.5), 83), "all-reduce"),
+    ],
+)
+def test_a_moderate_fault_is_named_and_does_no_harm(monkeypatch, fault, strategy):
+    assert blamed(check(monkeypatch, fault, strategy, "sgd")) == {"a"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["all-reduce", SERVER, SHORTEST])
+def test_an_outlier_does_no_harm_if_no_other_agent_has_samples(monkeypatch, strategy):
+    """Every epoch ends with a few samples for the fast agent, which mostly trains alone."""
+    expected = last_loss(train(strategy, "sgd", "ab", (1, 30))[1])
+    Fault("a", "gradient", 1e6, 300, 1).install(monkeypatch)
+    run, events = train(strategy, "sgd", "ab", (1, 30))
+    assert (run.failure, blamed(events)) == ("", {"a"})
+    assert last_loss(events) < 1.25 * expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["all-reduce", SHORTEST])
+@pytest.mark.parametrize("has_rare_samples", [False, True])
+def test_healthy_agents_of_unequal_speeds_stay(strategy, has_rare_samples):
+    task = rare_samples() if has_rare_samples else None
+    run, events = train(strategy, "adam", "abcd", (1, 2, 4, 8), task)
+    assert len(run.membership.group.members) == 4
+    assert not [each for each in events if each["kind"] == "trust"]
+    assert len([each for each in events if each["kind"] == "offence"]) <= 1
 
 
 @pytest.mark.slow

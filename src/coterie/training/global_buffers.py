@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from coterie.machine.compute.host_copies import all_to_host, copy_from_host
 from coterie.training.checksums import checksums_by_key
 from coterie.training.learned_buffers import current_buffer
+from coterie.training.outliers import buffer_change
 
 MAX_COUNTER_VALUES = 1 << 18  # Sending quantised weights or masks in every round would be slow.
 
@@ -52,6 +53,10 @@ class GlobalBuffers:
             if values.shape == self.values[index].shape and not values.equal(self.values[index]):
                 changed[index] = values
         return changed
+
+    def change(self, local: Mapping[int, Tensor]) -> float:
+        """Return by how much the result of `changed` differs from the global buffers."""
+        return buffer_change((self._places[k][0], self.values[k], new) for k, new in local.items())
 
     def commit(self, agreed: Mapping[int, Tensor], sent: Mapping[int, Tensor]) -> None:
         """Adopt a round's buffers, and keep the model's changes since it copied `sent`."""

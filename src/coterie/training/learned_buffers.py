@@ -6,16 +6,17 @@ Shape suffixes: L buffers that training changes, N their values as one vector.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import torch
 from torch import Tensor, nn
 
 from coterie.machine.compute.host_copies import all_to_host, copy_from_host
 from coterie.training.checksums import checksums_by_key
-from coterie.training.outliers import buffers_weight
+from coterie.training.outliers import buffer_change
 
 SIZE_MODULUS = 1_000_003  # This prime keeps a sum of squared sizes exact in float64.
+MAX_KEPT_VALUES = 1 << 16  # A larger buffer is probably constant, unless it is known to change.
 
 
 class LearnedBuffers:
@@ -34,7 +35,10 @@ class LearnedBuffers:
         # A buffer is compared with its last mean, which is cheaper, or else with its checksum.
         self._means: dict[int, Tensor] = {}
         self._checksums: dict[int, bytes] = {}
-        self._agreed: dict[int, Tensor] = {}  # the last means, which outlast `_means`
+        self._agreed: dict[int, Tensor] = {}  # the last values that were no outliers
+        self._common_means: dict[
+            int, Tensor
+        ] = {}  # the last ones of this group, equal on all agents
         self.have_differed = False  # whether agents have changed a buffer in different ways
         self._sent: dict[int, Tensor] = {}  # this agent's values, until they have differed
 
@@ -45,6 +49,7 @@ class LearnedBuffers:
         """Forget which buffers change, because a new group determines that together."""
         self.learned = []
         self.first_round = committed_round
+        self._common_means = {}
         self._means = {}
         self._checksums = checksums_by_key(self._tensors(range(len(self))))
 
@@ -71,18 +76,41 @@ class LearnedBuffers:
         ]
         self._sizes = [buffer.numel() for buffer in self._tensors(self.learned).values()]
 
-    def weighted(self, weight: float, is_judged: bool = False) -> Tensor:
+    def keep(self) -> None:
+        """Copy the buffers, as the values from which `change` measures."""
+        kept = {
+            index: buffer
+            for index, buffer in self._tensors(range(len(self))).items()
+            if buffer.numel() <= MAX_KEPT_VALUES or index in self._agreed
+        }
+        on_host = all_to_host([*kept.values()])
+        self._agreed = {index: each.clone() for index, each in zip(kept, on_host, strict=True)}
+
+    def restore(self) -> None:
+        """Return to the values that were kept last."""
+        for index, buffer in self._tensors(self._agreed).items():
+            if buffer.shape == self._agreed[index].shape:
+                copy_from_host(buffer, self._agreed[index])
+
+    def change(self) -> float:
+        """Return how much the buffers have changed since they were averaged or kept."""
+        buffers = self._tensors(self.learned or self._agreed)
+        on_host = all_to_host([*buffers.values()])
+        return self._change(self._agreed, dict(zip(buffers, on_host, strict=True)))
+
+    def mean_change(self, total: Tensor) -> float:
+        """Return how much `load_means` would change the buffers. All agents get the same result."""
+        return self._change(self._common_means, self._means_of(total))
+
+    def weighted(self, weight: float) -> Tensor:
         """Return the weight of each learned buffer, followed by all values times their weights.
 
         A buffer that is unchanged, resized or not finite has a weight of 0. The vector is float64,
-        so the mean of equal float32 values is exactly that value. With `is_judged`, buffers that
-        have jumped count only if those of all agents have.
+        so the mean of equal float32 values is exactly that value.
         """
         on_host = all_to_host([*self._tensors(self.learned).values()])
         buffers = dict(zip(self.learned, on_host, strict=True))
         checksums = checksums_by_key({k: v for k, v in buffers.items() if k not in self._means})
-        if is_judged:
-            weight *= buffers_weight(buffers, self._agreed)
         weights = []
         parts = []
         self._sent = {}
@@ -101,15 +129,23 @@ class LearnedBuffers:
 
     def load_means(self, total: Tensor) -> None:
         """Set the learned buffers to their means, given the sum of all `weighted` vectors."""
-        weights_L, *parts = torch.split(total, [len(self.learned), *self._sizes])
-        buffers = self._tensors(self.learned).items()
-        for (index, buffer), weight, sum_N in zip(buffers, weights_L.tolist(), parts, strict=True):
-            if weight > 0 and buffer.numel() == len(sum_N):
+        means = self._means_of(total)
+        self._common_means |= means
+        for index, buffer in self._tensors(means).items():
+            if buffer.numel() == len(mean_N := means[index]):
                 if (own_N := self._sent.pop(index, None)) is not None:
-                    self.have_differed |= not own_N.allclose(sum_N / weight, 1e-4, 1e-6)
-                self._means[index] = (sum_N / weight).view(buffer.shape).to(buffer.dtype)
+                    self.have_differed |= not own_N.allclose(mean_N, 1e-4, 1e-6)
+                self._means[index] = mean_N.view(buffer.shape).to(buffer.dtype)
                 self._agreed[index] = self._means[index]
                 copy_from_host(buffer, self._means[index])
+
+    def _means_of(self, total: Tensor) -> dict[int, Tensor]:
+        weights_L, *parts = torch.split(total, [len(self.learned), *self._sizes])
+        sums = zip(self.learned, weights_L.tolist(), parts, strict=True)
+        return {index: sum_N / weight for index, weight, sum_N in sums if weight > 0}
+
+    def _change(self, old: Mapping[int, Tensor], new: Mapping[int, Tensor]) -> float:
+        return buffer_change((self._places[k][0], old[k], new[k]) for k in new if k in old)
 
     def _tensors(self, indices: Iterable[int]) -> dict[int, Tensor]:
         return {index: current_buffer(*self._places[index]).detach() for index in indices}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
@@ -70,6 +71,7 @@ from coterie.training.optimizer_state import (
     step_after_epoch,
     step_with_closure,
 )
+from coterie.training.outliers import total_norm
 from coterie.training.parameter_vector import ParameterVector, TrainedParameters, VoidGradient
 from coterie.training.pipeline_stages import Stage, criterion_on, split_task_model
 from coterie.training.random_state import RandomState, initial_seed
@@ -94,6 +96,7 @@ if TYPE_CHECKING:
     from coterie.training.policy_evaluator import PolicyEvaluator
 
 AMPLE_BYTES = 8 << 30  # of free memory, in which fragmentation does no harm
+MAX_GRADIENT_NORMS = 4096  # more than the local steps of a round
 TRIAL_COPIES = 8  # of the trained weights, for a trial's gradients, state and activations
 
 
@@ -175,6 +178,8 @@ class ModelLearner:
         self.batch_weight: float | None = None  # the last loss's divisor, if it is not samples
         self.stated_weight: float | None = None  # the sum of these since it was last reset
         self.observe_gradient: Callable[[], None] | None = None  # in each local step
+        self.records_gradient_norms = False
+        self.gradient_norms = deque[tuple[Tensor, float]](maxlen=MAX_GRADIENT_NORMS)  # with weights
         self._loss_scale = LossScale()
         self._stages: dict[tuple[str, ...], tuple[Stage, ...]] = {}
 
@@ -418,6 +423,10 @@ class ModelLearner:
             self.keras_parts.restore_penalties(self.trained.scale_gradients(gradient_scales or {}))
             if self.observe_gradient is not None:
                 self.observe_gradient()
+            if self.records_gradient_norms:
+                norm = total_norm(p.grad for p in self.trained.parameters if p.grad is not None)
+                weight = batch.size if self.batch_weight is None else self.batch_weight
+                self.gradient_norms.append((norm, weight))
             if scale is not None:  # A script saves and steps its scheduler before this point.
                 updating.enter_context(scaled_step(self.optimizer, scale))
             self._finish_gradient()

@@ -1,25 +1,46 @@
-"""Finds updates and buffers that are far larger than any before, so that they are not merged.
+"""Finds an agent whose values are far larger than the others', so that they are not merged.
 
-One faulty machine can otherwise ruin the model in a single round. Healthy updates also vary widely,
-so an agent is compared with the largest values that it has had accepted, and with the largest ones
-that any other agent has sent. A jump on two agents is thus attributed to the training.
+One faulty machine can otherwise ruin the model in a single round. Healthy values also vary widely,
+so an agent is compared with a record: the largest value that it has had accepted, or that any other
+agent has sent. A jump on two agents is thus attributed to the training. A healthy agent rarely
+exceeds the record by much, and hardly ever twice in a row. The excesses of successive rounds are
+therefore multiplied, which finds a large fault at once and a small one after a few rounds.
 
-Shape suffixes: M agents, S sizes of an update.
+Shape suffixes: M agents, S sizes of a round.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-MAX_RATIO = 20.0  # to the largest values so far
-WARM_UP_STEPS = 30  # Fewer steps say little about how large a healthy update can be.
-SIZE_NAMES = ("update", "loss")
-SUSPECT_WEIGHT = 1e-100  # counts only if all agents' buffers have it, and needs float64
+MAX_EXCESS = 3.0  # the product of an agent's excesses, above which it is an outlier
+WARM_UP_STEPS = 20  # Fewer steps of the others say little about how large a healthy value can be.
+MAX_OWN_RATIO = 8.0  # of an agent's own record to the others', so that no fault grows in steps
+OUTLIER_WEIGHT = 1e-9  # An outlier sends zeros. With a weight of 0, its samples would not count.
+OVERFLOW = 1e38  # stands for a size that is not finite in float32
+
+
+class Sizes(NamedTuple):
+    """How large an agent's values were in a round. A size of 0 has not been measured."""
+
+    gradient: float = 0.0  # the largest norm, which means the same under every strategy
+    loss: float = 0.0
+    buffers: float = 0.0  # see `buffer_change`
+    update: float = 0.0  # the largest change of a parameter by local steps
+
+
+SIZE_NAMES = ("gradient", "loss", "change of buffers", "update")
+# The ratios to the record that are no excess. A loss may be the square of an error, and an update
+# also depends on the optimizer's state.
+TOLERANCES = Sizes(gradient=2.0, loss=8.0, buffers=2.0, update=10.0)
+ROW_LENGTH = 3 + 3 * len(SIZE_NAMES)
 
 
 @dataclass(frozen=True)
@@ -30,65 +51,136 @@ class Verdict:
     reason: str
 
 
+class Mean(NamedTuple):
+    """What all agents know about a round's result without another exchange."""
+
+    kind: str  # of the values that were averaged
+    source: object  # the group and its strategy
+    round: int
+    size: float
+
+
+class Comparison(NamedTuple):
+    """How the sizes of all agents relate to the records."""
+
+    acceptable_MS: Tensor  # the sizes that may become an agent's own record
+    ratios_MS: Tensor
+    excesses_M: Tensor  # 1 without an excess in this round
+
+    @property
+    def factors(self) -> list[float]:
+        """The factors of the agents' weights."""
+        return [OUTLIER_WEIGHT if each > MAX_EXCESS else 1.0 for each in self.excesses_M.tolist()]
+
+
+def compare(rows: Tensor) -> Comparison:
+    """Compare the rows that at least two agents have from `SizeHistory.describe`."""
+    weights_M, steps_M, earlier_M = rows[:, :3].T
+    sizes_MS, accepted_MS, sent_MS = rows[:, 3:].chunk(3, dim=1)
+    sent_MS = torch.maximum(sent_MS, sizes_MS)
+    first_S, second_S = sent_MS.topk(2, dim=0).values
+    others_MS = torch.where(sent_MS == first_S, second_S, first_S)
+    warm_up_M = 1 + (WARM_UP_STEPS / (steps_M.sum() - steps_M).clamp(min=1)).square()
+    records_MS = torch.maximum(others_MS * warm_up_M[:, None], accepted_MS)
+    # Fewer samples vary more, and move the mean less.
+    shares_M = torch.where(weights_M > 0, weights_M / weights_M.max(), 0.0)
+    ratios_MS = torch.where(records_MS > 0, sizes_MS * shares_M[:, None] / records_MS, 0.0)
+    excesses_M = (ratios_MS / rows.new_tensor(TOLERANCES)).amax(1)
+    excesses_M = torch.where(excesses_M > 1, excesses_M * earlier_M, 1.0)
+    return Comparison(torch.maximum(MAX_OWN_RATIO * others_MS, accepted_MS), ratios_MS, excesses_M)
+
+
+def fading(earlier_step: int, step: int) -> float:
+    """Return what remains of a record, since the values of early training are larger.
+
+    A record fades with the length of the run, so rare samples stay acceptable once they have
+    appeared.
+
+    >>> fading(100, 400), fading(10_000, 40_000)
+    (0.5, 0.5)
+    """
+    return min(1.0, math.sqrt(max(WARM_UP_STEPS, earlier_step) / max(WARM_UP_STEPS, step)))
+
+
 class SizeHistory:
-    """The largest updates and losses of one agent under one strategy.
+    """The largest sizes of one agent.
 
     >>> histories = [SizeHistory() for _ in range(3)]
-    >>> sizes = zip(histories, (1.0, 2.0, 200.0))
-    >>> rows = [each.describe(size, 0.5, num_samples=800, num_steps=100) for each, size in sizes]
-    >>> for each in rows:
-    ...     each[1] = 100  # earlier steps
-    >>> histories[2].judge(torch.stack(rows), rank=2)
-    Verdict(factors=[1.0, 1.0, 0.0001], reason='Its update is 100 times as large as any other.')
+    >>> sizes = zip(histories, (1.0, 2.0, 202.0))
+    >>> rows = [each.describe(1, Sizes(size), weight=800, num_steps=100) for each, size in sizes]
+    >>> histories[2].judge(torch.stack(rows), rank=2).reason
+    'Its gradient is 100 times as large as any other.'
     """
 
     def __init__(self) -> None:
         self.num_steps = 0
         self.num_outliers = 0  # in a row
-        self._accepted_S = torch.zeros(len(SIZE_NAMES), dtype=torch.float64, device="cpu")
-        self._sent_S = self._accepted_S
-        self._results = 0, 0.0  # a group's version, and the largest value of its results
+        self._judged_round = 0
+        self._sent_S = torch.zeros(len(SIZE_NAMES), dtype=torch.float64, device="cpu")
+        # An agent's own record allows for small batches, and for a fault that shrinks the others'.
+        self._accepted_S = self._sent_S
+        self._isolated_S = self._sent_S  # an excess, which is accepted unless another one follows
+        self._faded_step = 0
+        self._excesses = 1.0, 1.0  # before and after the judged round
+        self._has_excess = False  # whether any agent had one in that round
+        self._records: dict[str, Mean] = {}  # by kind
 
-    def is_record(self, group_version: int, size: float) -> bool:
-        """Return whether a result is so large that its updates have to be judged.
+    def is_suspect(self, mean: Mean) -> bool:
+        """Return whether the agents have to be judged, given their mean.
 
-        All agents of a group give the same answer, since only this group's results count.
+        All agents of a group give the same answer, since only this group's means count.
         """
-        version, largest = self._results
-        return version != group_version or not size <= 2 * largest
+        record = self._record_of(mean)
+        return self._has_excess or record is None or not mean.size <= record
 
-    def add_result(self, group_version: int, size: float) -> None:
-        """Record the largest value of a result whose updates were judged."""
-        self._results = group_version, size
+    def add_mean(self, mean: Mean) -> None:
+        """Record a mean whose agents were judged."""
+        if not self._has_excess:
+            size = max(mean.size, self._record_of(mean) or 0.0)
+            self._records[mean.kind] = mean._replace(size=size)
 
-    def describe(self, size: float, loss: float, num_samples: int, num_steps: int) -> Tensor:
-        """Return this agent's row for `judge`, given its update's largest value and mean loss."""
-        sizes = [size / max(1, num_steps), abs(loss)]
-        sizes = [each if num_samples and math.isfinite(each) else 0.0 for each in sizes]
-        own = self._accepted_S.new_tensor([num_samples, self.num_steps, *sizes])
-        return torch.cat([own, self._accepted_S, self._sent_S])
+    def _record_of(self, mean: Mean) -> float | None:
+        record = self._records.get(mean.kind)
+        if record is None or record.source != mean.source:
+            return None
+        return record.size * fading(record.round, mean.round)
+
+    def describe(self, round_number: int, sizes: Sizes, weight: float, num_steps: int) -> Tensor:
+        """Return this agent's row for `judge`. A round counts once, even if it is judged again."""
+        if round_number != self._judged_round:
+            self._judged_round = round_number
+            self._excesses = self._excesses[1], self._excesses[1]
+        remainder = fading(self._faded_step, self.num_steps)
+        self._faded_step = self.num_steps
+        self._sent_S, self._accepted_S = remainder * self._sent_S, remainder * self._accepted_S
+        root = math.sqrt(max(1, num_steps))  # Changes add up as in a random walk.
+        sizes = sizes._replace(buffers=sizes.buffers / root, update=sizes.update / root)
+        known = [min(abs(each), OVERFLOW) if weight and each == each else 0.0 for each in sizes]
+        own = [weight, self.num_steps + num_steps, self._excesses[0], *known]
+        return torch.cat([self._sent_S.new_tensor(own), self._accepted_S, self._sent_S])
 
     def judge(self, rows: Tensor, rank: int) -> Verdict:
         """Judge the rows of at least two agents, and record this agent's sizes."""
-        samples_M, steps_M = rows[:, :2].T
-        sizes_MS, accepted_MS, sent_MS = rows[:, 2:].chunk(3, dim=1)
-        sent_MS = torch.maximum(sent_MS, sizes_MS)
-        first_S, second_S = sent_MS.topk(2, dim=0).values
-        others_MS = torch.where(sent_MS == first_S, second_S, first_S)
-        noise_M = (samples_M.max() / samples_M.clamp(min=1)).sqrt()  # Fewer samples vary more.
-        usual_MS = torch.maximum(others_MS, accepted_MS) * noise_M[:, None]
-        ratios_MS = torch.where(usual_MS > 0, sizes_MS / usual_MS, 0.0)
-        limit = MAX_RATIO * (1 + (WARM_UP_STEPS / max(1.0, float(steps_M.max()))) ** 2)
-        ratios = ratios_MS.amax(1).tolist()
-        # The larger an outlier is, the less it moves the model.
-        factors = [1 / (ratio * ratio) if ratio > limit else 1.0 for ratio in ratios]
+        comparison = compare(rows)
+        sizes_S = rows[rank, 3 : 3 + len(SIZE_NAMES)]
+        excess = float(comparison.excesses_M[rank])
+        self._has_excess = bool((comparison.excesses_M > 1).any())
+        self._sent_S = torch.maximum(self._sent_S, sizes_S)
+        if rows[rank, 0]:
+            self._record(torch.minimum(sizes_S, comparison.acceptable_MS[rank]), excess)
+        if excess <= MAX_EXCESS:
+            return Verdict(comparison.factors, "")
+        ratios_S = comparison.ratios_MS[rank]
+        index = int((ratios_S / rows.new_tensor(TOLERANCES)).argmax())
+        reason = f"Its {SIZE_NAMES[index]} is {ratios_S[index]:.3g} times as large as any other."
+        return Verdict(comparison.factors, reason)
 
-        self._sent_S = sent_MS[rank]
-        if factors[rank] == 1:
-            self._accepted_S = torch.maximum(self._accepted_S, sizes_MS[rank])
-            return Verdict(factors, "")
-        name = SIZE_NAMES[int(ratios_MS[rank].argmax())]
-        return Verdict(factors, f"Its {name} is {ratios[rank]:.3g} times as large as any other.")
+    def _record(self, sizes_S: Tensor, excess: float) -> None:
+        earlier = self._excesses[0]
+        self._excesses = earlier, min(excess, MAX_EXCESS)
+        if excess == 1:
+            self._accepted_S = torch.stack([self._accepted_S, self._isolated_S, sizes_S]).amax(0)
+        self._isolated_S = sizes_S * (earlier == 1 and excess <= MAX_EXCESS)
 
 
 def largest_value(vector: Tensor) -> Tensor:
@@ -99,15 +191,42 @@ def largest_value(vector: Tensor) -> Tensor:
     return torch.maximum(-lowest, highest)
 
 
-def buffers_weight(buffers: Mapping[int, Tensor], agreed: Mapping[int, Tensor]) -> float:
-    """Return the factor of an agent's weight in the means of buffers, given the previous means.
+def total_norm(parts: Iterable[Tensor]) -> Tensor:
+    """Return the norm of some tensors, which may be sparse, without waiting for their device."""
+    dense = [each.coalesce().values() if each.is_sparse else each for each in parts]
+    return nn.utils.get_total_norm([each.detach() for each in dense])
 
-    >>> [buffers_weight({0: torch.tensor([each])}, {0: torch.ones(1)}) for each in (2.0, 1e6)]
-    [1.0, 1e-100]
+
+def largest_gradient(steps: Iterable[tuple[Tensor, float]]) -> float:
+    """Return the largest norm of some local steps, given each one's norm and weight.
+
+    >>> largest_gradient([(torch.tensor(2.0), 32), (torch.tensor(16.0), 1)])
+    2.0
     """
-    for index, values in buffers.items():
-        if values.is_floating_point() and index in agreed:
-            usual = max(1.0, float(largest_value(agreed[index])))  # Running means start at zero.
-            if float(largest_value(values)) > MAX_RATIO * usual:
-                return SUSPECT_WEIGHT
-    return 1.0
+    steps = [(norm, weight) for norm, weight in steps if weight > 0]
+    if not steps:
+        return 0.0
+    norms, weights = zip(*steps, strict=True)
+    norms_K = torch.stack([each.to(norms[0].device) for each in norms]).cpu().double()
+    return float((norms_K * norms_K.new_tensor(weights)).max()) / float(max(weights))
+
+
+def buffer_change(buffers: Iterable[tuple[nn.Module, Tensor, Tensor]]) -> float:
+    """Return the largest relative change of a module's buffers, given their old and new values.
+
+    A module's buffers count together, because a running mean alone may stay near zero. The result
+    is the same on every machine.
+
+    >>> norm, mean, variance = nn.BatchNorm1d(1), torch.zeros(1), torch.ones(1)
+    >>> buffer_change([(norm, mean, mean + 0.25), (norm, variance, variance + 0.5)])
+    0.5
+    """
+    olds, changes = defaultdict[nn.Module, float](float), defaultdict[nn.Module, float](float)
+    for module, old, new in buffers:
+        if not (old.is_floating_point() and new.shape == old.shape):
+            continue
+        if math.isfinite(size := float(largest_value(old))):  # Masks may hold infinities.
+            change = float(largest_value(new - old))
+            olds[module] = max(olds[module], size)
+            changes[module] = max(changes[module], change if math.isfinite(change) else OVERFLOW)
+    return max((changes[module] / size for module, size in olds.items() if size), default=0.0)

@@ -267,7 +267,7 @@ class GroupMember:
         if self.global_params_N is not None:
             self.learner.load_vector(self.global_params_N)
         self.strategy = strategy
-        self.size_history = SizeHistory()
+        self.keep_buffers()
         self.memory = ()
         self.global_params_N = None
         self.learner.abandon_send_buffers()
@@ -276,6 +276,16 @@ class GroupMember:
         self.memory = self.strategy.init(self.layout, vector_N)
         if self.strategy.has_local_steps:
             self.global_params_N = vector_N
+
+    @property
+    def judges_updates(self) -> bool:
+        """Whether an agent of this group may lose its weight for being an outlier."""
+        return self.membership.judges_updates and len(self.membership.members) > 1
+
+    def keep_buffers(self) -> None:
+        """Take the model's buffers as those with which the next round's are compared."""
+        if self.judges_updates:
+            self.buffers.keep()
 
     def open_queue(self, queue_id: str, strategy: str) -> StepQueue:
         """Begin the local steps of timed rounds, starting from the global model."""

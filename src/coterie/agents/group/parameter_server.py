@@ -21,6 +21,7 @@ from coterie.agents.group.served_group import SERVER_CHANNEL, ServedGroup
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, CheckpointError, CoterieError
 from coterie.sync.exchange import Reduce
+from coterie.training.outliers import ROW_LENGTH, compare
 from coterie.training.serialization import unpack_state
 from coterie.transport.control.messages import (
     Block,
@@ -140,6 +141,13 @@ class ParameterServer:
             )
 
 
+def _weighed(message: Message, factor: float) -> Message:
+    """Return a contribution, or zeros with a negligible weight in place of an outlier."""
+    if factor == 1:
+        return message
+    return Message(message.member, torch.zeros_like(message.payload), message.weight * factor)
+
+
 class RoundAggregator:
     """Collects the contributions to each round, and sends the result to all agents."""
 
@@ -149,6 +157,7 @@ class RoundAggregator:
         self._contributions: dict[int, dict[str, Message]] = {}
         self._private_values: dict[int, dict[str, Tensor]] = {}  # see `private_parameters`
         self._missing: dict[int, dict[str, set[str]]] = {}  # see `step.with_missing`
+        self._sizes: dict[int, dict[str, Tensor]] = {}  # see `judging.describe`
         self._residual_K: Tensor | None = None  # what compressing the results has left out
 
     def reset(self) -> None:
@@ -156,6 +165,7 @@ class RoundAggregator:
         self._contributions.clear()
         self._private_values.clear()
         self._missing.clear()
+        self._sizes.clear()
         self.closed_round = 0
 
     def handle_contribution(
@@ -179,6 +189,8 @@ class RoundAggregator:
         names = packet.get("missing")
         missing = set(names if isinstance(names, list) else ()) & set(self._group.layout.names)
         self._missing.setdefault(round_number, {})[origin] = missing
+        if isinstance(sizes := packet.get("sizes"), Tensor) and sizes.shape == (ROW_LENGTH,):
+            self._sizes.setdefault(round_number, {})[origin] = sizes
         exchange = self._group.active_strategy.exchange
         assert isinstance(exchange, Reduce)
         counted = [message for message in round_messages.values() if message.weight > 0]
@@ -201,6 +213,12 @@ class RoundAggregator:
         self, round_number: int, counted: list[Message]
     ) -> effects.EffectGenerator[None]:
         """Combine the contributions and send the result. Later contributions are ignored."""
+        sizes = None
+        members = self._group.membership.members
+        if (known := self._sizes.get(round_number, {})).keys() == set(members):
+            sizes = torch.stack([known[name] for name in members])
+            factors = dict(zip(members, compare(sizes).factors, strict=True))
+            counted = [_weighed(each, factors[each.member]) for each in counted]
         weights = {message.member: message.weight for message in counted}
         error = "No agent produced a finite update."
         payload = torch.zeros(0)
@@ -216,15 +234,17 @@ class RoundAggregator:
             self._contributions.pop(past, None)
             self._private_values.pop(past, None)
             self._missing.pop(past, None)
+            self._sizes.pop(past, None)
         result = {
             "round": round_number,
             "weights": weights,
+            "sizes": sizes,
             "error": error,
             "payload": payload,
             "private": reduce(torch.add, rows) if rows else None,
             "missing": sorted(set.intersection(*missing)) if missing else [],
         }
-        for name in self._group.membership.members:
+        for name in members:
             yield self._group.answer(name, result)
 
     def _combine(self, counted: list[Message], round_number: int) -> Tensor:

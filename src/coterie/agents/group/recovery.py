@@ -121,6 +121,7 @@ def handle_interrupt(member: GroupMember) -> effects.EffectGenerator[bool]:
 def join_group(member: GroupMember, membership: Membership) -> effects.EffectGenerator[None]:
     """Build the group of a membership, and reach a common state with its agents."""
     member.membership = membership
+    member.learner.records_gradient_norms = member.judges_updates
     if member.file_sender.open_offers():
         yield effects.SendInBackground(member.file_sender.open_offers)
     yield from member.send_best_weights()  # no copy of its state may follow
@@ -145,6 +146,7 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
         else:
             has_restored_state = yield from align_members(member)
             member.buffers.start_group(member.committed_round)
+            member.keep_buffers()
     except Aborted:
         yield from wait_for_membership(member)
         return

@@ -181,6 +181,8 @@ class RoundWork:
     batches: Batches = ()
     has_all_gradients: bool = False  # whether it is known that no parameter's gradient is missing
     skip_reason: str = ""  # why it contributes nothing
+    gradient_norms: Sequence[tuple[Tensor, float]] = ()  # of its local steps, with their weights
+    is_judged: bool = False  # whether the agents have compared their values
     outlier_reason: str = ""  # why its update has lost most of its weight
     is_step_skipped: bool = False  # by a user's loop, on purpose
     missed_step_reason: str = ""  # why its fast-link group took a step without it

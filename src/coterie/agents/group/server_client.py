@@ -10,9 +10,10 @@ from typing import Any
 
 from torch import Tensor
 
+from coterie.agents.group import judging
 from coterie.agents.group.fragment_client import merges_fragments, pull_fragments, request_answer
 from coterie.agents.group.member import GroupMember
-from coterie.agents.group.round_state import Agreement, Contribution
+from coterie.agents.group.round_state import Agreement, Contribution, RoundWork
 from coterie.agents.group.served_group import SERVER_CHANNEL
 from coterie.agents.runtime import effects
 from coterie.sync import fragments
@@ -27,7 +28,7 @@ def exchange_with_server(
     member: GroupMember, contribution: Contribution, missing: list[str]
 ) -> effects.EffectGenerator[Agreement]:
     """Send this agent's contribution to a round, and wait until the server closes it."""
-    packet = {
+    packet: dict[str, Any] = {
         "kind": "contribution",
         "group_version": member.membership.version,
         "round": contribution.work.round,
@@ -36,11 +37,26 @@ def exchange_with_server(
         "private": contribution.private_P,
         "missing": missing,
     }
+    if judging.is_judged(member):
+        parts = judging.update_parts(member, contribution)
+        packet["sizes"] = judging.describe(member, contribution.work, parts)
     yield effects.SendBytes(SERVER, SERVER_CHANNEL, pack_state(packet))
     while True:
         result = yield from _receive_result(member, wait=True)
         if result["round"] == contribution.work.round:
+            if result.get("sizes") is not None:
+                _accept_verdict(member, contribution.work, result["sizes"])
             return decode_result(member, result, contribution.ctx), contribution.memory
+
+
+def _accept_verdict(member: GroupMember, work: RoundWork, rows: Tensor) -> None:
+    """Record the server's comparison. No mean replaces an outlier's buffers, so undo the change."""
+    verdict = member.size_history.judge(rows, member.membership.members.index(member.name))
+    work.outlier_reason = verdict.reason
+    if verdict.reason:
+        member.buffers.restore()
+    else:
+        member.buffers.keep()
 
 
 def poll_closed_round(

@@ -283,6 +283,7 @@ def _take_idle_step(member: GroupMember, work: RoundWork) -> EffectGenerator[Non
 def _take_local_steps(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
     """Step on each batch. The previous round's exchange may overlap with the first steps."""
     scales = private_parameters.gradient_scales(member, work.round, work.shares.leases)
+    member.learner.gradient_norms.clear()
     num_overlapping = 0
     if member.pending is not None:
         num_overlapping = member.active_strategy.overlap
@@ -296,6 +297,7 @@ def _take_local_steps(member: GroupMember, work: RoundWork) -> EffectGenerator[T
         yield from _take_idle_steps(member, work, (loop and loop.num_unseen_steps) or 0)
         raise
     yield from _take_idle_steps(member, work, _num_idle_steps(member, work))
+    work.gradient_norms = tuple(member.learner.gradient_norms)
     member.learner.release_gradients()
     return member.learner.vector()
 
@@ -484,10 +486,10 @@ def exchange(member: GroupMember, pending: PendingSync) -> EffectGenerator[Agree
 def _exchange_without_outliers(
     member: GroupMember, pending: PendingSync
 ) -> EffectGenerator[Agreement]:
-    """Exchange, and do so again with less weight for any update that proves to be an outlier."""
+    """Exchange, and do so again without any update that proves to be an outlier."""
     agreed, memory = yield from exchange(member, pending)
-    if not judging.is_judged(member):
-        return agreed, memory
+    if not judging.is_judged(member) or member.active_strategy.exchange.transport == "server":
+        return agreed, memory  # A server judges the updates itself.
     own = pending.contribution
     parts = judging.update_parts(member, own, agreed.vector_K)
     size = float(largest_value(agreed.vector_K))
@@ -498,7 +500,8 @@ def _exchange_without_outliers(
     if verdict.reason and not own.work.outlier_reason:  # An abort may have repeated the verdict.
         own.work.outlier_reason = verdict.reason
         factor = verdict.factors[member.membership.members.index(member.name)]
-        pending.contribution = replace(own, weight=own.weight * factor)
+        zeros = torch.zeros_like(own.payload)  # No other agent may have samples in this round.
+        pending.contribution = replace(own, weight=own.weight * factor, payload=zeros)
     return (yield from exchange(member, pending))
 
 
@@ -668,6 +671,8 @@ def finish_round(member: GroupMember, work: RoundWork, began_s: float) -> Effect
     member.committed_at_s = now_s
     member.aborted_at_s = None
     report.add_round(work, member.cohort)
+    if member.judges_updates:
+        member.size_history.num_steps += work.num_steps
     yield from _record_verdict(member, work)
     if work.round == member.digest_round:
         report.digest = member.digest()
@@ -685,7 +690,6 @@ def finish_round(member: GroupMember, work: RoundWork, began_s: float) -> Effect
 def _record_verdict(member: GroupMember, work: RoundWork) -> EffectGenerator[None]:
     """Report an outlier, whose local steps have also spoiled the optimizer's state."""
     history = member.size_history
-    history.num_steps += work.num_steps
     if not work.outlier_reason:
         history.num_outliers = 0 if work.num_samples else history.num_outliers
         return
@@ -861,8 +865,14 @@ def average_buffers(member: GroupMember, work: RoundWork) -> effects.EffectGener
         weight = work.shares.sample_weights.get(member.name, 0.0)
         if not member.repeats_aborted_steps:
             weight = max(1.0, weight)  # a pipeline's stage may have no samples of its own
-        weighted = buffers.weighted(weight, member.membership.judges_updates)
-        buffers.load_means((yield effects.AllReduce(weighted)))
+        total = yield effects.AllReduce(buffers.weighted(0.0 if work.outlier_reason else weight))
+        if judging.is_judged(member) and not work.is_judged:
+            size = buffers.mean_change(total)
+            if verdict := (yield from judging.find_outliers(member, work, size, (), "buffers")):
+                work.outlier_reason = verdict.reason
+                yield from _record_verdict(member, work)
+                total = yield effects.AllReduce(buffers.weighted(0.0 if verdict.reason else weight))
+        buffers.load_means(total)
 
 
 def update_norms(

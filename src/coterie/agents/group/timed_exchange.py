@@ -9,6 +9,7 @@ Shape suffixes: M agents, E epochs of the round, B buffers.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -26,7 +27,7 @@ from coterie.leases import Span, merge_spans
 from coterie.machine.compute.host_copies import HostCopy
 from coterie.sync.parser import parse
 from coterie.training.checksums import digest_of
-from coterie.training.outliers import buffers_weight
+from coterie.training.outliers import Sizes, largest_gradient
 from coterie.training.sketches import sketch_of
 from coterie.transport.control.timed_messages import EndRound, TrainedEpoch
 
@@ -36,7 +37,7 @@ class _Tally(NamedTuple):
 
     weights: dict[str, float]
     trained: tuple[TrainedEpoch, ...]
-    changed_MB: Tensor  # the factor of an agent's weight for a buffer, or 0 if it sends none
+    changed_MB: Tensor  # 1 if an agent sends a buffer, and otherwise 0
     have_all_failed: bool
 
 
@@ -85,7 +86,9 @@ class TimedExchange:
         self._spans = member.learner.trained.spans
         self._vectors = member.vectors
         self._history = member.size_history
-        self._is_judged = member.membership.judges_updates and len(self._members) > 1
+        self._is_judged = member.judges_updates
+        self._gradient_norms = [*member.learner.gradient_norms][::-1][: len(self.steps)]
+        self._buffer_change = partial(queue.buffers.change, self.sent_buffers)
         self._global_buffers = dict(queue.buffers.values)
         shares = RoundShares(self._members, dict.fromkeys(self._members, NO_LEASE), {})
         ctx = member.step_context(order.last_round, shares)
@@ -133,22 +136,22 @@ class TimedExchange:
         if self.steps:
             weight = max(MIN_WEIGHT, sum(step.weight for step in self.steps))
             weight *= self.order.trust.get(self._name, 1.0)
-            factor = 1.0
-            if self._is_judged:
-                factor = buffers_weight(self.sent_buffers, self._global_buffers)
             for index, values in self.sent_buffers.items():
-                changed_B[index] = factor if values.isfinite().all() else 0.0
+                changed_B[index] = float(values.isfinite().all())
 
         figures = [len(rows), weight, bool(self.failure), *losses.values(), *changed_B]
         header = torch.cat([torch.tensor(figures, dtype=torch.float64), self._describe_sizes()])
         gathered = torch.stack((yield effects.AllGather(header)))
         headers, sizes = gathered.tensor_split([len(figures)], dim=1)
         counts_M, weights_M, failed_M = headers[:, :3].T
+        changed_MB = headers[:, 3 + len(epochs) :]
         if self._is_judged:
             verdict = self._history.judge(sizes, self._members.index(self._name))
-            weights_M = weights_M * weights_M.new_tensor(verdict.factors)
+            factors_M = weights_M.new_tensor(verdict.factors)
+            weights_M, changed_MB = weights_M * factors_M, changed_MB * (factors_M == 1)[:, None]
             self.outlier_reason = verdict.reason
-            self.update.is_outlier = bool(verdict.reason)
+            if verdict.reason:
+                self.update.discard()
         padding = [(0, 0, 0)] * (max(1, int(counts_M.max())) - len(rows))
         tables = yield effects.AllGather(torch.tensor(rows + padding).flatten())
 
@@ -159,7 +162,6 @@ class TimedExchange:
                 by_agent = trained[epoch].spans
                 by_agent[name] = (*by_agent.get(name, ()), (start, stop))
         weights = dict(zip(self._members, weights_M.tolist(), strict=True))
-        changed_MB = headers[:, 3 + len(epochs) :]
         return _Tally(weights, tuple(trained.values()), changed_MB, bool(failed_M.all()))
 
     def _describe_sizes(self) -> Tensor:
@@ -167,7 +169,10 @@ class TimedExchange:
             return torch.zeros(0, dtype=torch.float64)
         num_samples = sum(step.num_samples for step in self.steps)
         loss = sum(step.loss_sum for step in self.steps) / max(1, num_samples)
-        return self._history.describe(self.update.size, loss, num_samples, len(self.steps))
+        gradient = largest_gradient(self._gradient_norms)
+        sizes = Sizes(gradient, loss, self._buffer_change(), self.update.size)
+        weight = sum(step.weight for step in self.steps)
+        return self._history.describe(self.order.last_round, sizes, weight, len(self.steps))
 
     def _average_buffers(self, tally: _Tally) -> EffectGenerator[dict[int, Tensor]]:
         """Average the changed buffers. A counter comes from the agent that has trained most."""

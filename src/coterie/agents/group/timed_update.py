@@ -55,7 +55,9 @@ class TimedUpdate:
 
     def __init__(self, member: GroupMember, strategy: Strategy, ctx: StepContext) -> None:
         self.is_averaged = False
-        self.is_outlier = False  # If so, the error of its encoding must not enter the next round.
+        self._is_discarded = (
+            False  # If so, the error of its encoding must not enter the next round.
+        )
         self.products = torch.zeros(3)  # see UpdateNorms
         self._sizes: list[Tensor] = []  # the largest value of each encoded slab
         self._strategy = strategy
@@ -100,6 +102,11 @@ class TimedUpdate:
         )
         return is_finite
 
+    def discard(self) -> None:
+        """Replace the payload with zeros, because no other agent may have steps in this round."""
+        self._is_discarded = True
+        self._payload = self._payload.zero_()
+
     def average(self, weights: Mapping[str, float]) -> Collective[None]:
         """Average all agents' updates, and store the new global parameters in `next_global_N`."""
         strategy, ctx = self._strategy, self._ctx
@@ -110,7 +117,7 @@ class TimedUpdate:
             strategy, message, self._next_memory, context, self._layout
         )
         self.products = _products(update_N, agreed.vector_K)
-        if self.is_outlier or not message.weight:
+        if self._is_discarded or not message.weight:
             memory = strategy.memory_if_uncounted(self._memory, memory, ctx)
         if large_vectors.applies_in_place(strategy, self._layout):
             if isinstance(momentum_N := memory[-1], Tensor):
@@ -289,7 +296,7 @@ class QuantisedUpdate(_SlabUpdate):
             self._take_outer_step(lambda where: self._decode_rows(agreed_1RY, where)[0])
         else:
             self._take_outer_step(mean_of)
-        if self._has_feedback and weights[self._name] and not self.is_outlier:
+        if self._has_feedback and weights[self._name] and not self._is_discarded:
             self._spare["residual"], codec_memory = self._memory[1]
             timed, _, *later = self._next_memory
             self._next_memory = (timed, (self._next_residual_N, codec_memory), *later)

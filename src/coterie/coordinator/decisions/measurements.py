@@ -57,7 +57,7 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
             run.progress.add_loss(report.loss, report.num_samples, report.last_round)
         run.progress.learning_rate = report.learning_rate
         run.measurements.efficiency.add_loss(report.loss, report.num_samples)
-        if run.has_plain_loss:
+        if _watches_loss(run):
             run.progress.loss_watch.add(report.loss, run.progress.ledger.num_steps)
     if name in run.membership.members:
         run.membership.members[name].data_s = report.data_s
@@ -86,6 +86,13 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
         work_s = sum(times_s) / num_rounds
         pause_s = run.progress.add_recovery_pause(name, since_s, run.now_s, work_s)
         run.outbox.log(events.Pause(member=name, seconds=pause_s))
+
+
+def _watches_loss(run: Run) -> bool:
+    """Return whether a divergence counts. A script answers for its own until it has a group."""
+    if run.job.script is None or run.progress.loss_watch.limit < math.inf:
+        return run.has_plain_loss
+    return run.has_plain_loss and len(run.membership.group.members) > 1
 
 
 def _is_storing(run: Run, name: str) -> bool:

@@ -82,9 +82,9 @@ class Run(BaseRun):
 
     @property
     def has_plain_loss(self) -> bool:
-        """Whether Coterie minimises a loss on stored samples, so that a jump in it is harmful."""
+        """Whether the run minimises a loss on stored samples, so that a jump in it is harmful."""
         ready = next((m.ready for m in self.membership.members.values() if m.ready), None)
-        return self.job.script is None and ready is not None and not ready.needs_closure
+        return ready is not None and not ready.needs_closure
 
     @property
     def shares_rollouts(self) -> bool:
