@@ -14,6 +14,7 @@ from torch.utils.data import TensorDataset
 
 from coterie.agents.group.member import GroupMember
 from coterie.engines.simulation.simulation import Simulation
+from coterie.planner.cost.drift import DriftMeter
 from coterie.runs.log.audit import audit
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
@@ -191,6 +192,19 @@ def test_an_outlier_does_no_harm_if_no_other_agent_has_samples(monkeypatch, stra
     run, events = train(strategy, "sgd", "ab", (1, 30))
     assert (run.failure, blamed(events)) == ("", {"a"})
     assert last_loss(events) < 1.25 * expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first_step", [20, 21])
+@pytest.mark.parametrize("factor", [1e6, -1e6])
+def test_a_faulty_gradient_does_not_count_as_drift(monkeypatch, first_step, factor):
+    """The first gradient after a round measures the drift, which limits the learning rate."""
+    drifts = []
+    add = DriftMeter.add
+    monkeypatch.setattr(DriftMeter, "add", lambda *given: (drifts.append(given[1]), add(*given)))
+    Fault("b", "gradient", factor, first_step, 1).install(monkeypatch)
+    train(SCALED.format(2, 16, ""), "sgd")
+    assert max(map(abs, drifts)) < 1
 
 
 @pytest.mark.slow

@@ -70,7 +70,8 @@ class Runs:
 
     def _has_refused(self) -> bool:
         """Return whether the run has reported an error, and has not restarted since."""
-        kinds = [e["kind"] for e in self.events() if e["kind"] in ("run", "offence", "error")]
+        events = (e for e in self.events() if "times as large" not in e.get("reason", ""))
+        kinds = [e["kind"] for e in events if e["kind"] in ("run", "offence", "error")]
         return kinds[-1:] not in ([], ["run"])
 
     def events(self) -> list[dict[str, Any]]:

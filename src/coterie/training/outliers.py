@@ -64,6 +64,7 @@ class Comparison(NamedTuple):
     """How the sizes of all agents relate to the records."""
 
     acceptable_MS: Tensor  # the sizes that may become an agent's own record
+    records_MS: Tensor
     ratios_MS: Tensor
     excesses_M: Tensor  # 1 without an excess in this round
 
@@ -87,7 +88,8 @@ def compare(rows: Tensor) -> Comparison:
     ratios_MS = torch.where(records_MS > 0, sizes_MS * shares_M[:, None] / records_MS, 0.0)
     excesses_M = (ratios_MS / rows.new_tensor(TOLERANCES)).amax(1)
     excesses_M = torch.where(excesses_M > 1, excesses_M * earlier_M, 1.0)
-    return Comparison(torch.maximum(MAX_OWN_RATIO * others_MS, accepted_MS), ratios_MS, excesses_M)
+    acceptable_MS = torch.maximum(MAX_OWN_RATIO * others_MS, accepted_MS)
+    return Comparison(acceptable_MS, records_MS, ratios_MS, excesses_M)
 
 
 def fading(earlier_step: int, step: int) -> float:
@@ -115,6 +117,7 @@ class SizeHistory:
     def __init__(self) -> None:
         self.num_steps = 0
         self.num_outliers = 0  # in a row
+        self.max_gradient = math.inf  # the largest norm that was no excess in the judged round
         self._judged_round = 0
         self._sent_S = torch.zeros(len(SIZE_NAMES), dtype=torch.float64, device="cpu")
         # An agent's own record allows for small batches, and for a fault that shrinks the others'.
@@ -164,6 +167,8 @@ class SizeHistory:
         comparison = compare(rows)
         sizes_S = rows[rank, 3 : 3 + len(SIZE_NAMES)]
         excess = float(comparison.excesses_M[rank])
+        records = Sizes(*comparison.records_MS[rank].tolist())
+        self.max_gradient = TOLERANCES.gradient * records.gradient or math.inf
         self._has_excess = bool((comparison.excesses_M > 1).any())
         self._sent_S = torch.maximum(self._sent_S, sizes_S)
         if rows[rank, 0]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import NamedTuple
 
 import torch
@@ -70,6 +71,29 @@ def _from_doubles(flat: Tensor, like: Tensor) -> Tensor:
     return flat.view(like.shape).to(like.dtype)
 
 
+def _gradient_norms(member: GroupMember, queue: StepQueue) -> list[tuple[Tensor, float]]:
+    """Return the norms and weights of the steps that no round has committed."""
+    return [*islice(reversed(member.learner.gradient_norms), len(queue.taken))]
+
+
+class _JudgedProbe(DriftProbe):
+    """Ignores a suspect gradient, which is judged only with the next round.
+
+    A faulty one would suggest a huge drift, and lower every agent's learning rate for long.
+    """
+
+    def __init__(self, member: GroupMember, queue: StepQueue) -> None:
+        super().__init__(member.vectors, member.learner.trained)
+        self._member, self._queue = member, queue
+
+    def drift(self, correction_N: Tensor) -> float | None:
+        drift = super().drift(correction_N)
+        if drift is None or not self._member.judges_updates:
+            return drift
+        gradient = largest_gradient(_gradient_norms(self._member, self._queue))
+        return drift if gradient <= self._member.size_history.max_gradient else None
+
+
 class TimedExchange:
     """One agent's exchange. Create it between two steps, because it copies the model."""
 
@@ -87,13 +111,13 @@ class TimedExchange:
         self._vectors = member.vectors
         self._history = member.size_history
         self._is_judged = member.judges_updates
-        self._gradient_norms = [*member.learner.gradient_norms][::-1][: len(self.steps)]
+        self._gradient_norms = _gradient_norms(member, queue)
         self._buffer_change = partial(queue.buffers.change, self.sent_buffers)
         self._global_buffers = dict(queue.buffers.values)
         shares = RoundShares(self._members, dict.fromkeys(self._members, NO_LEASE), {})
         ctx = member.step_context(order.last_round, shares)
         self.update = start_update(member, parse(order.strategy), ctx, bool(self.steps))
-        self.probe = DriftProbe(member.vectors, member.learner.trained)
+        self.probe = _JudgedProbe(member, queue)
 
     def run(self) -> EffectGenerator[None]:
         """Exchange with all agents of the group, and set `result`."""
