@@ -185,8 +185,8 @@ def test_a_moderate_fault_is_named_and_does_no_harm(monkeypatch, fault, strategy
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", SERVER, SHORTEST])
-def test_an_outlier_does_no_harm_if_no_other_agent_has_samples(monkeypatch, strategy):
-    """Every epoch ends with a few samples for the fast agent, which mostly trains alone."""
+def test_an_outlier_does_no_harm_if_it_has_most_or_all_samples(monkeypatch, strategy):
+    """The slow agent takes no step in most timed rounds."""
     expected = last_loss(train(strategy, "sgd", "ab", (1, 30))[1])
     Fault("a", "gradient", 1e6, 300, 1).install(monkeypatch)
     run, events = train(strategy, "sgd", "ab", (1, 30))
@@ -225,6 +225,21 @@ def test_an_exact_group_that_diverges_goes_back_and_keeps_its_checkpoints(monkey
     assert run.is_model_lost
     assert "Training has diverged near step 1" in run.failure
     assert 50 < run.results.last_saved_round < 110
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["all-reduce", SHORTEST])
+def test_an_agent_with_inverted_outputs_is_left_out(monkeypatch, strategy):
+    """Its values have the usual size, so only their direction reveals it."""
+    assert blamed(check(monkeypatch, Fault("b", "outputs", -1, 100), strategy, "sgd")) == {"b"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["auto", SERVER])
+def test_a_group_that_does_not_recover_goes_back(strategy):
+    run, _ = train(strategy, "too fast")
+    assert run.is_model_lost
+    assert "Training has diverged" in run.failure
 
 
 @pytest.mark.slow

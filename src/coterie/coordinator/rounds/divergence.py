@@ -34,7 +34,7 @@ def check_final_model(run: Run) -> None:
     test_loss = run.results.scores.metrics.get("test_loss") if run.results.scores else None
     if test_loss is None and watch.num_high < MIN_FINAL_REPORTS:
         return
-    if test_loss is not None and test_loss <= watch.limit:
+    if test_loss is not None and not watch.is_high(test_loss):
         return
     _go_back_once(run)
     run.final_failure = (

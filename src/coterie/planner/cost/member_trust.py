@@ -19,6 +19,7 @@ MIN_COMPARED_MEMBERS = 3  # if two agents differ, either could be faulty
 MAX_NORM_RATIO = 3.0  # larger updates, relative to the median, are down-weighted
 OPPOSED_DEVIATIONS = -6.0  # standard errors: practically impossible by chance
 OPPOSED_COSINE = -0.02  # Compression alone can make updates that are pure noise slightly opposed.
+RECENT_COSINE = -0.25  # A few reports are judged more often, so they must oppose more clearly.
 MIN_TRUST = 1 / 16  # members with less weight are excluded
 
 
@@ -47,7 +48,7 @@ class UpdateStats:
 
     _norms: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
     _alignments: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
-    _products: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
+    _cosines: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
     num_samples: float = 1.0
     cosine: float = 0.0  # between the last update and the aggregate
     norm_ratio: float = 0.0  # the last update's norm over the aggregate's
@@ -59,7 +60,8 @@ class UpdateStats:
         norm_product = math.sqrt(norms.own_sq * norms.agreed_sq)
         weight = norms.weight_fraction
         others_sq = norms.agreed_sq - 2 * weight * norms.dot_product + weight**2 * norms.own_sq
-        self._products.append(math.sqrt(norms.own_sq * max(0.0, others_sq)))
+        product = math.sqrt(norms.own_sq * max(0.0, others_sq))
+        self._cosines.append(self._alignments[-1] / product if product > 0 else 0.0)
         self.cosine = norms.dot_product / norm_product if norm_product > 0 else 0.0
         self.norm_ratio = math.sqrt(norms.own_sq / norms.agreed_sq) if norms.agreed_sq > 0 else 0.0
 
@@ -80,13 +82,20 @@ class UpdateStats:
 
     @property
     def is_opposed(self) -> bool:
-        """Whether its updates significantly oppose those of the others."""
+        """Whether all its updates, or the latest ones, significantly oppose those of the others.
+
+        Cosines are compared, because the updates grow quickly while an agent pushes the model away.
+        """
         if not self.has_enough_reports:
             return False
-        error = stdev(self._alignments) / math.sqrt(len(self._alignments))
-        return self.alignment < min(
-            OPPOSED_DEVIATIONS * error, OPPOSED_COSINE * fmean(self._products)
-        )
+        cosines = list(self._cosines)
+        recent = cosines[-MIN_ALIGNMENT_REPORTS:]
+        return _is_below(cosines, OPPOSED_COSINE) or _is_below(recent, RECENT_COSINE)
+
+
+def _is_below(cosines: list[float], limit: float) -> bool:
+    error = stdev(cosines) / math.sqrt(len(cosines))
+    return fmean(cosines) < min(OPPOSED_DEVIATIONS * error, limit)
 
 
 def find_outliers(
