@@ -44,3 +44,21 @@ print(getrusage(RUSAGE_SELF).ru_minflt - before)
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="Other allocators differ.")
 def test_a_step_reuses_the_pages_of_the_previous_step():
     assert int(subprocess.check_output([sys.executable, "-c", COUNT_PAGE_FAULTS])) < 100
+
+
+COUNT_FAULTS_OF_THREADS = """
+from resource import RUSAGE_SELF, getrusage
+from concurrent.futures import ThreadPoolExecutor
+from coterie.machine.dependencies.torch_import import keep_freed_memory
+keep_freed_memory()
+with ThreadPoolExecutor(1) as thread:
+    for _ in range(3):
+        before = getrusage(RUSAGE_SELF).ru_minflt
+        thread.submit(lambda: len([b"x" * (24 << 20) for _ in range(3)])).result()
+print(getrusage(RUSAGE_SELF).ru_minflt - before)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="Other allocators differ.")
+def test_an_exchange_in_a_thread_reuses_the_pages_of_the_previous_one():
+    assert int(subprocess.check_output([sys.executable, "-c", COUNT_FAULTS_OF_THREADS])) < 100

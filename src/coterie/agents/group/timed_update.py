@@ -9,8 +9,8 @@ R rows of a packet, Y bytes of a row.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial, reduce
 from typing import Any, cast
 
 import torch
@@ -274,21 +274,13 @@ class QuantisedUpdate(_SlabUpdate):
         shares_M = torch.tensor(shares, dtype=self._global_N.dtype)
         if self._has_parts:
             packets = yield AllToAll(self._payload.view(num, -1).unbind())
+            rows_MRY = torch.stack(packets).view(num, -1, self._row_bytes)
+            mean_of = partial(self._mean_of_parts, rows_MRY, shares_M)
+            packets = yield AllGather(self._encode_part(mean_of).view(-1))
+            self._take_outer_step(partial(self._decode, torch.cat(packets)))
         else:
             packets = yield AllGather(self._payload.view(-1))
-        rows_MRY = torch.stack(packets).view(num, -1, self._row_bytes)
-
-        def mean_of(where: slice) -> Tensor:
-            values_MS = self._decode_rows(rows_MRY, where)
-            values_MS.mul_(to_device(shares_M, values_MS.device)[:, None])
-            return values_MS.sum(0) if self._has_parts else sum(values_MS[1:], values_MS[0])
-
-        if self._has_parts:
-            packets = yield AllGather(self._encode_part(mean_of).view(-1))
-            agreed_1RY = torch.cat(packets).view(1, -1, self._row_bytes)
-            self._take_outer_step(lambda where: self._decode_rows(agreed_1RY, where)[0])
-        else:
-            self._take_outer_step(mean_of)
+            self._take_outer_step(partial(self._mean_of_whole, packets, shares_M.tolist()))
         if self._has_feedback and weights[self._name] and not self.is_outlier:
             self._spare["residual"], codec_memory = self._memory[1]
             timed, _, *later = self._next_memory
@@ -298,6 +290,17 @@ class QuantisedUpdate(_SlabUpdate):
         if self.is_averaged and self._has_parts:
             self._error_N[self._part] = self._next_error_P
         super().commit(member, keeps_steps)
+
+    def _mean_of_parts(self, rows_MRY: Tensor, shares_M: Tensor, where: slice) -> Tensor:
+        values_MS = self._decode_rows(rows_MRY, where)
+        return values_MS.mul_(to_device(shares_M, values_MS.device)[:, None]).sum(0)
+
+    def _mean_of_whole(
+        self, packets: Sequence[Tensor], shares: Sequence[float], where: slice
+    ) -> Tensor:
+        """Decode whole packets one by one, because stacking them would copy them all."""
+        pairs = zip(packets, shares, strict=True)
+        return reduce(Tensor.add_, (self._decode(each, where).mul_(share) for each, share in pairs))
 
     def _encode_part(self, mean_of: Callable[[slice], Tensor]) -> Tensor:
         wanted_P = self._next_error_P
@@ -331,6 +334,9 @@ class QuantisedUpdate(_SlabUpdate):
         into_RY[:, self._header_bytes :] = codes.view(num_rows, -1)
         if leaves_error:
             values_S.sub_(self._codec.decode(packet, padded_S, self._ctx)[: len(values_S)])
+
+    def _decode(self, packet: Tensor, where: slice) -> Tensor:
+        return self._decode_rows(packet.view(1, -1, self._row_bytes), where)[0]
 
     def _decode_rows(self, rows_MRY: Tensor, where: slice) -> Tensor:
         """Decode the same values of M packets in main memory, into the shape (M, S)."""

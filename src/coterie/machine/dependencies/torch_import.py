@@ -14,7 +14,8 @@ from pathlib import Path
 KERNEL_SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 TORCH_VARIABLE = "THP_MEM_ALLOC_ENABLE"
 LARGE_BLOCK_BYTES = 31 << 20  # glibc adapts to blocks of up to 32 MiB.
-M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4
+M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_MAX = -1, -2, -4
+THREAD_HEAP_BYTES = 64 << 20  # Other threads than the main one allocate in heaps of this size.
 RARE_COLLECTION_OBJECTS = 200_000
 
 
@@ -80,10 +81,12 @@ def keep_freed_memory() -> None:
     """Make glibc keep up to 2 GiB of freed memory, unless the user has configured it.
 
     A large CNN frees its activations in each step, and would spend a quarter of its time on page
-    faults to get them back.
+    faults to get them back. So would the thread of an exchange, because glibc unmaps its empty
+    heaps whatever the threshold, unless the padding is as large as one of them.
     """
     is_configured = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
     if sys.platform == "linux" and not is_configured:
         with suppress(AttributeError):  # Other C libraries may lack the function.
             ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, 2**31 - 1)
             ctypes.CDLL(None).mallopt(M_MMAP_MAX, 0)
+            ctypes.CDLL(None).mallopt(M_TOP_PAD, THREAD_HEAP_BYTES)
