@@ -57,6 +57,23 @@ def test_a_machine_that_loads_for_long_does_not_hold_up_the_run(harness, allows_
     assert h.now_s < 20
 
 
+@pytest.mark.parametrize("allows_timed", [True, False])
+def test_a_machine_that_is_timing_its_steps_gets_half_a_step(harness, monkeypatch, allows_timed):
+    h = harness(2, own_agents=("a",), agents=AGENTS, strategy="auto", until={"steps": 300})
+    h.sample_s = dict.fromkeys(h.names, 20.0 / h.run.job.batch)
+    h.allows_timed = allows_timed
+    replies = h._replies
+
+    def reply_unless_timing(name, sent):
+        return () if name == "b" and isinstance(sent, messages.ProbeSteps) else replies(name, sent)
+
+    monkeypatch.setattr(h, "_replies", reply_unless_timing)
+    join(h, "b")
+    join(h, "a")
+    h.run_until(lambda: h.run.has_begun)
+    assert 10 <= h.now_s < 20
+
+
 def test_the_wait_for_a_loading_machine_does_not_grow_with_the_model(harness):
     h = inviting(harness, (200_000_000,))
     h.send_hello(h.names[1])

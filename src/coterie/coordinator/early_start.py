@@ -46,16 +46,16 @@ def start_early(run: Run) -> Generator[Wait, None, bool]:
     def loading() -> list[str]:
         return [name for name, member in members.items() if member.device is None]
 
-    # Without timed rounds, an agent that comes later stops all while it receives their state. If it
-    # is only timing its steps, it would also have saved about half of the first step.
-    handover_s = min(MAX_GRACE_S, trained_bytes(run) / SLOW_LINK_BYTES_PER_S)
-    began_s = run.now_s
+    # Without timed rounds, an agent that comes later stops all while it receives their state. Under
+    # any plan, one that is only timing its steps would have saved about half of the first step.
     would_pause = job.exact or not allows_timed(run)
+    handover_s = would_pause * min(MAX_GRACE_S, trained_bytes(run) / SLOW_LINK_BYTES_PER_S)
+    began_s = run.now_s
 
     def is_over() -> bool:
         is_near = any(members[name].ready for name in loading())
         has_waited = run.now_s - began_s >= handover_s + is_near * step_s / 2
-        return bool(run.stop_reason) or not (would_pause and loading()) or has_waited
+        return bool(run.stop_reason) or not loading() or has_waited
 
     yield Wait(is_over, "agents to build the task", loading)
     if len(run.world.devices) < run.num_agents and not run.stop_reason:
