@@ -1,9 +1,13 @@
 """Importing libraries before the fork never changes what the user's code does."""
 
 import sys
+from contextlib import nullcontext
 
 import pytest
+from typer.testing import CliRunner
 
+from coterie.cli import app
+from coterie.cli.training import train
 from coterie.launch.processes import preload
 from coterie.launch.start import early_imports
 from coterie.launch.start.early_imports import FORK_VARIABLE, fork_server
@@ -78,3 +82,21 @@ def test_a_local_agent_of_a_group_imports_before_the_job_is_loaded(
     (tmp_path / "job.yaml").write_text(f"agents: {agents}")
     early_imports.fork_server_for_file(tmp_path / "job.yaml", [])
     assert bool(started) == is_started
+
+
+@pytest.mark.parametrize(("model", "workload"), [("org/encoder", "pretrained"), ("own:net", "")])
+def test_all_machines_import_for_a_pretrained_model_while_its_job_is_written(
+    tmp_path, monkeypatch, model, workload
+):
+    def record(*words):
+        announced.append(words[-1])
+        return nullcontext()
+
+    announced = []
+    monkeypatch.setattr(early_imports, "granted_cores", lambda: 2)
+    monkeypatch.setattr(early_imports, "fork_server", record)
+    monkeypatch.setattr(train, "inviting_before_job", record)
+    monkeypatch.setattr(train, "write_data_job", lambda *_: sys.exit(3))
+    result = CliRunner().invoke(app, ["train", str(tmp_path), "--model", model, "--invite"])
+    assert result.exit_code == 3
+    assert announced == [workload] * (2 if workload else 1)

@@ -205,6 +205,11 @@ class DataOptions:
             raise JobError(f"--validation applies only to data. Name the file in {path} instead.")
         return is_table or path.is_dir()
 
+    @property
+    def has_pretrained_model(self) -> bool:
+        """Whether `--model` is given, and is certainly not the user's own `module:function`."""
+        return bool(self.model) and ":" not in self.model
+
     def like_run(self, start: StartingPoint) -> DataOptions:
         """Return the options that read data as a run has. Refuse those that would differ."""
         from coterie.config.table_spec import TableSpec

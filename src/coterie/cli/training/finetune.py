@@ -42,11 +42,10 @@ from coterie.launch.display.screens import showing_run
 from coterie.launch.finetuning import Finetuning, write_job
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.start.command_clock import timing_command
-from coterie.launch.start.early_imports import fork_server, split_standby
+from coterie.launch.start.early_imports import fork_server_for_options, split_standby
 from coterie.machine.console.terminal import outliving_terminal
 from coterie.machine.dependencies.torch_import import rare_collections
 from coterie.machine.host.keep_awake import keep_awake
-from coterie.machine.limits.resources import granted_cores
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import printable
 
@@ -239,9 +238,7 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
         if self.stages or self.bits or self.rewards or self.teacher or has_pairs:
             # A stage with a limit must not hold libraries that it may not need.
             return split_standby(0 if self.memory else self.agents)
-        has_processes = (self.agents or 0) > 1 or (bool(self.invite) and self.agents != 0)
-        has_processes &= granted_cores() > 1  # Otherwise, its imports would delay the invitation.
-        return fork_server("language_model") if has_processes else nullcontext()
+        return fork_server_for_options("language_model", self.agents, self.invite)
 
 
 def _may_hold_pairs(name: str) -> bool:

@@ -49,7 +49,12 @@ from coterie.launch.display.joining import (
 from coterie.launch.display.screens import showing_run
 from coterie.launch.jobs.run_settings import RunSettings
 from coterie.launch.start.command_clock import timing_command
-from coterie.launch.start.early_imports import fork_server, fork_server_for, fork_server_for_file
+from coterie.launch.start.early_imports import (
+    fork_server,
+    fork_server_for,
+    fork_server_for_file,
+    fork_server_for_options,
+)
 from coterie.machine.console.shell_commands import shell_words
 from coterie.machine.console.terminal import outliving_terminal
 from coterie.machine.host.pod import is_pod_command
@@ -325,6 +330,9 @@ def train(
         use_device(options.device)
         if options.dry_run:
             options.check_dry_run()
+        elif options.has_pretrained_model:
+            early = fork_server_for_options("pretrained", options.agents, options.invite)
+            stack.enter_context(early)
         else:
             stack.enter_context(fork_server_for_file(paths[0], overrides))
         job, path = load_job_or_data(paths, options, overrides, write_output, stack, runs)
@@ -377,8 +385,11 @@ def load_job_or_data(
             "first command wrote, as in: coterie train NAME.yaml --resume"
         )
     if options.invite:
+        workload = "pretrained" if options.has_pretrained_model else ""
         changed_keys = parse_overrides(options.changed_keys or ())
-        stack.enter_context(inviting_before_job(options.listen, changed_keys, write_output))
+        stack.enter_context(
+            inviting_before_job(options.listen, changed_keys, write_output, workload)
+        )
     from coterie.data.tables.kept_tables import keeping_tables
 
     stack.enter_context(keeping_tables())

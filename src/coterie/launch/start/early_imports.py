@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from coterie.machine.limits.resources import granted_cores
 from coterie.machine.processes.fork_client import ForkServer
 from coterie.machine.processes.python_command import module_command
 from coterie.machine.processes.standby import Standby, can_stand_by
@@ -87,6 +88,15 @@ def fork_server_for_file(
             if num_local and num_local + num_remote > 1:
                 return fork_server("job_file", path, *overrides)
     return nullcontext()
+
+
+def fork_server_for_options(
+    workload: Workload, num_agents: int | None, invites: bool | None
+) -> AbstractContextManager[ForkServer | None]:
+    """Run a fork server while a job is written, if `--agents` or `--invite` asks for a group."""
+    has_processes = (num_agents or 0) > 1 or (bool(invites) and num_agents != 0)
+    has_spare_core = granted_cores() > 1  # Otherwise, its imports would delay the invitation.
+    return fork_server(workload) if has_processes and has_spare_core else nullcontext()
 
 
 def workload_of(job: Job) -> tuple[Workload, Path | str]:
