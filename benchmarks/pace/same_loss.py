@@ -122,7 +122,8 @@ def train(job: dict[str, Any], cluster: Cluster) -> Row:
     curve = [(START_S + e["time_s"] - e["seconds"], e["metrics"]["test_loss"]) for e in scores]
     run_s, loss = curve[-1]
     progress(f"{summary['strategy']} reached a loss of {loss:.4f} after {run_s:.0f} s.")
-    return {"loss": loss, "run_s": run_s, "chosen": summary["strategy"], "curve": curve}
+    result = {"loss": loss, "run_s": run_s, "chosen": summary["strategy"], "curve": curve}
+    return result | {"num_blamed": len({each["member"] for each in select(events, kind="trust")})}
 
 
 def train_in_processes(task: Task, job: dict[str, Any], hosts: int) -> Row:

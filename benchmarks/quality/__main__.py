@@ -58,7 +58,7 @@ def measure(
         if not select(measured, **key):
             progress(f"Training {name} with seed {seed} on {num_hosts} {kind} hosts.")
             result = train(task.job(seed), make_cluster(task, kind, num_hosts))
-            yield key | {"loss": result["loss"], "run_s": result["run_s"]}
+            yield key | {each: result[each] for each in ("loss", "run_s", "num_blamed")}
 
 
 def compare(measured: Sequence[Row]) -> Iterator[Row]:

@@ -28,7 +28,6 @@ GAIN_MARGIN = 0.2
 SMOOTHING = 0.8
 MAX_LOAD_GROWTH = 1.3  # in each round, because a low drift may be noise
 NUM_NEEDED_PROBES = 3
-FIRST_PROBE_STEP = 10  # The first steps of a run are the most fragile.
 PROBE_INTERVALS = 2, 16  # in single steps, before and after the drift is known
 MAX_PROBE_EXCESS = 2.0  # of the limit, by the drift that is expected of a probe
 MAX_AGE_ROUNDS = 4  # of the longest kind, after which the drift is no longer known
@@ -118,8 +117,8 @@ class DriftMeter:
 
     def is_probe_due(self, world: World, step: int) -> bool:
         """Return whether the single step after this one should overlap with the exchange."""
-        if step < min(FIRST_PROBE_STEP, world.run_steps / MIN_ROUNDS):
-            return False
+        if step < min(len(world.devices) + 2, world.run_steps / MIN_ROUNDS):
+            return False  # The first steps are the most fragile, and more so with small batches.
         load = (len(world.devices) + 1) / SINGLE_STEP_FACTOR
         if load > MAX_PROBE_EXCESS * (world.max_load or math.inf):
             return False  # The probe itself would do harm.

@@ -81,14 +81,18 @@ class UpdateStats:
         return fmean(self._alignments)
 
     @property
-    def is_opposed(self) -> bool:
+    def mean_cosine(self) -> float:
+        """The mean cosine with the updates of the others."""
+        return fmean(self._cosines)
+
+    def is_opposed(self, usual_cosine: float = 0.0) -> bool:
         """Whether all its updates, or the latest ones, significantly oppose those of the others.
 
         Cosines are compared, because the updates grow quickly while an agent pushes the model away.
         """
         if not self.has_enough_reports:
             return False
-        cosines = list(self._cosines)
+        cosines = [each - usual_cosine for each in self._cosines]
         recent = cosines[-MIN_ALIGNMENT_REPORTS:]
         return _is_below(cosines, OPPOSED_COSINE) or _is_below(recent, RECENT_COSINE)
 
@@ -130,7 +134,9 @@ def find_outliers(
                 trust,
                 f"its updates are {norm_ratio:.3g} times as large as the others'",
             )
-    opposed = [name for name, each in comparable.items() if each.is_opposed]
+    # Near a minimum, all agents undo each other's noise, so all of them look a little opposed.
+    usual_cosine = min(0.0, median(each.mean_cosine for each in comparable.values()))
+    opposed = [name for name, each in comparable.items() if each.is_opposed(usual_cosine)]
     if 0 < len(opposed) < len(comparable):
         # Exclude only the worst agent, since it can make healthy ones look opposed too.
         worst = min(opposed, key=lambda name: comparable[name].alignment)

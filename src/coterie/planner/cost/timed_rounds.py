@@ -26,6 +26,7 @@ from coterie.planner.cost.statistical_efficiency import conservative_efficiency
 from coterie.world import FIRST_SYNC_OVERHEAD_S, Option, World
 
 MIN_ROUND_S = 0.1  # The coordinator takes part in every round.
+SENDING_S_PER_BYTE = 3.5e-9  # of a core, to encrypt, send and receive an update
 NUM_TALLIES = 2  # which precede the updates
 NUM_ORDER_MESSAGES = 2  # between a single step and its exchange
 MIN_RUN_STEPS = 120  # The limits are measured only during the first rounds.
@@ -39,6 +40,8 @@ def predict_timed(profile: StrategyProfile, cohort: Cohort) -> Option:
     world = cohort.world
     samples_per_s = sum(cohort.own_speeds_per_s)
     cpu_s = FIRST_SYNC_OVERHEAD_S + CORE_S_PER_BYTE * profile.shared_payload.num_bytes
+    if not world.has_only_gpus and not all(link.is_local for link in world.links):
+        cpu_s += SENDING_S_PER_BYTE * profile.payloads[0].num_bytes
     cpu_s += codec_s(profile, cohort.num_members, cohort.min_cores) + core_wait_s(profile, cohort)
     transfer_s = mean_s(transfer_times_s(profile, cohort))
     transfer_s += NUM_TALLIES * cohort.link_speed.latency_s
