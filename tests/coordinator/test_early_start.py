@@ -140,7 +140,14 @@ def test_auto_does_not_upload_the_large_optimizers_of_local_steps(
 ):
     # The task must be a plain one, but the harness executes only fixed rounds.
     monkeypatch.setattr("coterie.coordinator.decisions.replanning.allows_timed", lambda _: False)
-    h = inviting(harness, LARGE, allows_timed=True, strategy=strategy, until={"steps": 80})
+    h = inviting(
+        harness,
+        LARGE,
+        allows_timed=True,
+        strategy=strategy,
+        until={"steps": 80},
+        trade_quality=True,
+    )
     h.bytes_per_s[frozenset(h.names)] = 1e7
     join(h, h.names[1], LARGE)
     assert h.run_to_end().memberships[-1] == h.names

@@ -13,7 +13,7 @@ from coterie.transport.control.messages import BatchDivision, Scores, WeightsUse
 from coterie.transport.control.script_barriers import ScriptBarriers
 from tests.support.coordinator_harness import SCRIPT_JOB
 
-JOB = {**SCRIPT_JOB, "script": {**SCRIPT_JOB["script"], "order": "loader"}}
+JOB = {**SCRIPT_JOB, "script": {**SCRIPT_JOB["script"], "order": "loader"}, "trade_quality": True}
 
 
 def start(harness, past=(), strategy="auto", num_train=3_200, bytes_per_s=100.0, **stated):
@@ -36,6 +36,12 @@ def has_local_steps(h):
 def run_blocks(h, num):
     num += len(h.events_of("block"))
     h.run_until(lambda: len(h.events_of("block")) >= num)
+
+
+def test_a_loop_without_timed_rounds_gets_no_local_steps_by_default(harness, monkeypatch):
+    monkeypatch.setitem(JOB, "trade_quality", False)
+    h = start(harness)
+    assert not any(each.has_local_steps for each in usable_strategies(h.run))
 
 
 def test_all_loops_take_the_same_steps_and_agree_after_each_round(harness, monkeypatch):

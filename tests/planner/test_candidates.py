@@ -24,7 +24,10 @@ def world(num: int = 3, slowest: float = 1.0, slow_link: float = 1e9, **fields: 
     )
     devices = tuple(Device(name, 0.001, sample_s[name], 512) for name in names)
     return World(
-        devices, links, **{"batch": 128, "num_train": 100_000, "allows_timed": False} | fields
+        devices,
+        links,
+        **{"batch": 128, "num_train": 100_000, "allows_timed": False, "trades_quality": True}
+        | fields,
     )
 
 

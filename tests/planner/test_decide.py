@@ -46,7 +46,7 @@ def mesh(devices: Sequence[Device], bytes_per_s: float, latency_s: float = 1e-4)
 
 
 def with_fixed_rounds(world: World) -> World:
-    return replace(world, allows_timed=False)
+    return replace(world, allows_timed=False, trades_quality=True)
 
 
 def unequal(num: int = 3) -> list[Device]:
@@ -199,7 +199,7 @@ def test_rejected_options_are_unique_and_sorted_by_goodput():
 
 @pytest.mark.parametrize("allows_timed", [True, False])
 def test_reasons_compare_shares_and_other_numbers_of_local_steps(allows_timed):
-    world = replace(mesh(unequal(), 2e7), allows_timed=allows_timed)
+    world = replace(mesh(unequal(), 2e7), allows_timed=allows_timed, trades_quality=True)
     decision = choose(world)
     text = " ".join(decision.reasons)
     assert steps_per_sync(decision) > 1
@@ -210,14 +210,18 @@ def test_reasons_compare_shares_and_other_numbers_of_local_steps(allows_timed):
 
 
 def test_reasons_mention_the_limit_of_an_epoch():
-    decision = choose(replace(mesh(unequal(), 2e7), num_train=128 * 16, allows_timed=False))
+    decision = choose(
+        replace(mesh(unequal(), 2e7), num_train=128 * 16, allows_timed=False, trades_quality=True)
+    )
     assert steps_per_sync(decision) == 16
     assert any("32 local steps are too many" in reason for reason in decision.reasons)
 
 
 def test_reasons_are_unique_if_a_device_gets_no_share():
     devices = [Device(f"d{i}", 0.0, c, 64) for i, c in enumerate((0.0625, 0.09375, 0.03125))]
-    decision = choose(replace(mesh(devices, 2933282.0), batch=3, allows_timed=False))
+    decision = choose(
+        replace(mesh(devices, 2933282.0), batch=3, allows_timed=False, trades_quality=True)
+    )
     assert "d1" not in decision.chosen.shares
     assert steps_per_sync(decision) > 1
     assert len(set(decision.reasons)) == len(decision.reasons) <= 5

@@ -43,7 +43,7 @@ def test_an_approximate_strategy_is_refused_before_the_run(tmp_path, strategy):
 
 @pytest.mark.parametrize(("bytes_per_s", "is_exact"), [(4e3, True), (100.0, False)])
 def test_a_script_stays_exact_unless_an_approximation_gains_much(harness, bytes_per_s, is_exact):
-    h = harness(**{**SCRIPT_JOB, "strategy": "auto"})
+    h = harness(**{**SCRIPT_JOB, "strategy": "auto"}, trade_quality=True)
     h.default_sample_s, h.num_train, h.num_script_epochs = 0.005, 3_200, 100
     h.bytes_per_s = dict.fromkeys(map(frozenset, combinations(h.names, 2)), bytes_per_s)
     h.run_until_training()

@@ -5,6 +5,7 @@ from itertools import combinations
 
 import pytest
 
+from coterie.planner.candidates import candidate_strategies
 from coterie.planner.cost.drift import MIN_ROUNDS, load_of
 from coterie.planner.cost.goodput import shares_for
 from coterie.planner.cost.run_length import with_run_length
@@ -92,6 +93,13 @@ def test_a_job_that_needs_fixed_rounds_keeps_its_batch():
     decision = choose(world(allows_timed=False))
     assert not any(each.is_timed for each in strategies(decision))
     assert sum(decision.chosen.shares.values()) == BATCH
+
+
+@pytest.mark.parametrize("obstacle", [{"allows_timed": False}, {"cut_off": (("a", "b"),)}])
+@pytest.mark.parametrize("trades_quality", [False, True])
+def test_unmeasured_local_steps_need_the_users_consent(obstacle, trades_quality):
+    candidates = candidate_strategies(world(trades_quality=trades_quality, **obstacle))
+    assert any(each.has_local_steps and not each.is_scaled for each in candidates) == trades_quality
 
 
 def test_a_useless_host_is_left_out():

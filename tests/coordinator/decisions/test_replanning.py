@@ -116,7 +116,12 @@ def test_a_gain_that_rests_on_an_unmeasured_long_synchronisation_does_not_start_
     devices = Device("d0", 0.12, 0.055), Device("d1", 0.45, 0.097), Device("d2", 0.65, 0.216)
     links = tuple(Link(a, b, 1e-3, 2.4e6) for a, b in (("d0", "d1"), ("d0", "d2"), ("d1", "d2")))
     layout = Layout(("w",), ((22_000_000,),))
-    decision = decide(World(devices, links, 48, 768, allows_timed=False), layout, 1, "first plan")
+    decision = decide(
+        World(devices, links, 48, 768, allows_timed=False, trades_quality=True),
+        layout,
+        1,
+        "first plan",
+    )
     first = refine_first_decision(decision, layout)
     assert decision.chosen.goodput_per_s > (1 + MIN_CHANGE_GAIN) * first.chosen.goodput_per_s
     assert first.chosen.shares.keys() == {"d0"}
@@ -178,7 +183,7 @@ def test_a_changed_speed_changes_the_shares_and_says_why(harness):
 
 
 def test_expensive_synchronisations_increase_local_steps(harness):
-    h = harness(until=ENDLESS, strategy="auto")
+    h = harness(until=ENDLESS, strategy="auto", trade_quality=True)
     h.num_train = 64_000
     h.run_until_training()
     short = h.run.planning.strategy.steps_per_sync
@@ -228,7 +233,7 @@ def test_a_keras_script_refuses_local_steps(harness):
 
 
 def test_a_falling_learning_rate_excludes_outer_momentum(harness):
-    h = harness(2, strategy="auto")
+    h = harness(2, strategy="auto", trade_quality=True)
     for name in "ab":
         h.send_hello(name)
         h.send(name, h.task_ready().model_copy(update={"rates_fall": True}))

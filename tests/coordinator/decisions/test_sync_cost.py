@@ -32,7 +32,7 @@ def test_synchronisation_cost_is_learned_from_the_last_member_to_arrive(harness)
 
 
 def test_the_first_plan_for_short_steps_expects_that_synchronising_takes_time(harness):
-    h = harness(2, strategy="auto", until=ENDLESS)
+    h = harness(2, strategy="auto", until=ENDLESS, trade_quality=True)
     h.run.measurements.first_sync_overhead_s = FIRST_SYNC_OVERHEAD_S
     h.default_sample_s = 0.0006  # steps of 12 ms
     h.run_until_training()

@@ -40,7 +40,12 @@ def test_some_jobs_never_get_timed_rounds(harness, settings):
 
 
 def test_a_higher_loss_of_fixed_rounds_is_announced_once(harness):
-    h = harness(strategy="auto", until={"epochs": 150}, agents={"local": 3, "use_all": True})
+    h = harness(
+        trade_quality=True,
+        strategy="auto",
+        until={"epochs": 150},
+        agents={"local": 3, "use_all": True},
+    )
     h.num_train = 3_200
     h.bytes_per_s |= {frozenset(pair): 100.0 for pair in ("ab", "ac", "bc")}
     for name in h.names:

@@ -55,6 +55,7 @@ def test_fragments_hide_a_round_trip_of_up_to_all_local_steps(
 def test_auto_takes_decoupled_diloco_only_where_waiting_for_a_server_costs_more() -> None:
     def chosen(latency_s: float, must_wait: bool = False) -> str:
         where = replace(world(1e9, 1e9, latency_s), cut_off=(("a", "b"),), num_train=24 * 64)
+        where = replace(where, trades_quality=True)
         return decide(where, LAYOUT, 1, "", must_wait=must_wait).chosen.strategy
 
     assert "Merge" in chosen(16.0)

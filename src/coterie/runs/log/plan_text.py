@@ -60,9 +60,11 @@ def strategy_name(expression: str) -> str:
     if not (names and expression.startswith("chain(")):
         return expression
     details = [
-        "1 local step" if num == "1" else f"{_STEP_QUALIFIERS.get(kind, '')}{num} local steps"
+        f"{_STEP_QUALIFIERS.get(kind, '')}{num} local step{'' if num == '1' else 's'}"
         for kind, num in re.findall(r"(Every|DyLU|Timed)\((\d+)", expression)
     ]
+    if "Timed(1, scaled=True)" in expression:  # These rounds do not end by the clock.
+        details = ["1 local step"]
     details += variant_names(expression)
     return f"{names[0]} ({', '.join(details)})" if details else names[0]
 
