@@ -45,7 +45,8 @@ def record_norms(run: Run, name: str, report: RoundReport) -> None:
     divisor = 1 if report.trained is None else max(1, report.num_steps) ** 2
     own_sq, agreed_sq, dot_product = (value / divisor for value in values[:3])
     norms = UpdateNorms(own_sq, agreed_sq, dot_product, *values[3:])
-    measurements.update_stats.setdefault(name, UpdateStats()).add(norms)
+    num_local_steps = math.inf if report.trained is None else report.num_steps
+    measurements.update_stats.setdefault(name, UpdateStats()).add(norms, num_local_steps)
 
 
 def update_trust(run: Run) -> str:

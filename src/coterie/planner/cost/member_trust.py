@@ -15,10 +15,11 @@ from statistics import fmean, median, stdev
 
 HISTORY_LENGTH = 40  # reports
 MIN_NORM_REPORTS, MIN_ALIGNMENT_REPORTS = 3, 8  # reports needed to judge an agent
+MIN_INDEPENDENT_STEPS = 10  # Momentum makes closer updates alike, which would look significant.
 MIN_COMPARED_MEMBERS = 3  # if two agents differ, either could be faulty
 MAX_NORM_RATIO = 3.0  # larger updates, relative to the median, are down-weighted
 OPPOSED_DEVIATIONS = -6.0  # standard errors: practically impossible by chance
-OPPOSED_COSINE = -0.02  # Compression alone can make updates that are pure noise slightly opposed.
+OPPOSED_COSINE = -0.05  # Compression alone can make updates that are pure noise slightly opposed.
 RECENT_COSINE = -0.25  # A few reports are judged more often, so they must oppose more clearly.
 MIN_TRUST = 1 / 16  # members with less weight are excluded
 
@@ -49,21 +50,27 @@ class UpdateStats:
     _norms: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
     _alignments: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
     _cosines: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
+    _num_skipped_steps: float = math.inf
     num_samples: float = 1.0
     cosine: float = 0.0  # between the last update and the aggregate
     norm_ratio: float = 0.0  # the last update's norm over the aggregate's
 
-    def add(self, norms: UpdateNorms) -> None:
+    def add(self, norms: UpdateNorms, num_local_steps: float = math.inf) -> None:
+        """Add an update. Those of very short rounds do not all count for the direction."""
         self.num_samples = norms.num_samples
         self._norms.append(math.sqrt(norms.own_sq))
-        self._alignments.append(norms.dot_product - norms.weight_fraction * norms.own_sq)
         norm_product = math.sqrt(norms.own_sq * norms.agreed_sq)
+        self.cosine = norms.dot_product / norm_product if norm_product > 0 else 0.0
+        self.norm_ratio = math.sqrt(norms.own_sq / norms.agreed_sq) if norms.agreed_sq > 0 else 0.0
+        self._num_skipped_steps += num_local_steps
+        if self._num_skipped_steps < MIN_INDEPENDENT_STEPS:
+            return
+        self._num_skipped_steps = 0.0
         weight = norms.weight_fraction
+        self._alignments.append(norms.dot_product - weight * norms.own_sq)
         others_sq = norms.agreed_sq - 2 * weight * norms.dot_product + weight**2 * norms.own_sq
         product = math.sqrt(norms.own_sq * max(0.0, others_sq))
         self._cosines.append(self._alignments[-1] / product if product > 0 else 0.0)
-        self.cosine = norms.dot_product / norm_product if norm_product > 0 else 0.0
-        self.norm_ratio = math.sqrt(norms.own_sq / norms.agreed_sq) if norms.agreed_sq > 0 else 0.0
 
     @property
     def norm(self) -> float | None:
