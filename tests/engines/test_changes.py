@@ -13,6 +13,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from coterie.agents.group.drift_probe import DriftProbe
 from coterie.coordinator.decisions import replanning
 from coterie.engines.simulation.faults import Fault, slowed
 from coterie.engines.simulation.simulation import Simulation
@@ -83,6 +84,7 @@ def still(monkeypatch: pytest.MonkeyPatch) -> None:
         return 1.0
 
     monkeypatch.setattr(ModelLearner, "step", lambda *_, **__: 1.0)
+    monkeypatch.setattr(DriftProbe, "drift", lambda *_: 0.0)
     monkeypatch.setattr(ModelLearner, "gradient", lambda me, _: (1.0, me.vector().zero_()))
     monkeypatch.setattr(ModelLearner, "stream_gradient", stream)
     monkeypatch.setattr(ModelLearner, "apply_gradient", lambda *_: None)

@@ -33,6 +33,11 @@ def test_a_quarter_of_the_batch_and_half_of_the_steps_go_as_far(kind, decay):
     assert scaled == pytest.approx(alone, rel=0.08)
 
 
+def test_adams_first_step_is_not_lengthened_for_noise():
+    first = StepScale(1.0, 0.25, num_steps=0)
+    assert distance(torch.optim.Adam, first, torch.ones(1, 3).double()) == pytest.approx(1e-3)
+
+
 def test_sparse_gradients_are_scaled():
     embedding = nn.Embedding.from_pretrained(torch.zeros(3, 1), freeze=False, sparse=True)
     optimizer = torch.optim.SGD(embedding.parameters(), lr=1.0)

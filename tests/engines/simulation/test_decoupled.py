@@ -190,7 +190,7 @@ def auto_far_apart(faults: list[Fault]) -> Played:
     """Members that are far apart, with epochs of 20 steps, in a job that needs fixed rounds."""
     where = replace(far_apart(0.1), batch=3)
     with patch("coterie.coordinator.decisions.replanning.allows_timed", return_value=False):
-        return on(where, "auto", 2.0, faults, batch=3, agents={"use_all": True})
+        return on(where, "auto", 2.0, faults, batch=3, agents={"use_all": True}, trade_quality=True)
 
 
 @cache

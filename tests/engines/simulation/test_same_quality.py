@@ -1,5 +1,6 @@
 """Several machines deliver a model as good as one machine's, with `auto` in virtual time."""
 
+from contextlib import nullcontext
 from functools import partial
 from itertools import combinations
 
@@ -13,8 +14,10 @@ from coterie.engines.simulation.faults import Fault
 from coterie.planner.cost.drift import MIN_ROUNDS
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.log.audit import audit
+from coterie.runs.time_account import TimeAccount
 from coterie.sync.parser import parse
 from coterie.tasks.supervised import Supervised
+from coterie.training import learner
 from coterie.training.learner import LearnerSetup
 from coterie.training.parameter_vector import ParameterVector
 from coterie.training.round_vectors import RoundVectors
@@ -86,11 +89,41 @@ def test_the_batch_grows_only_if_the_gradients_are_mostly_noise(noise, grows):
 def test_a_high_rate_gets_local_steps_only_once_it_has_decayed():
     result = train(HIGH_SGD, gpus("abcd"))
     assert loss_of(result) <= 1.02 * loss_of(train(HIGH_SGD, gpus("a")))
-    are_local = [parse(plan["strategy"]).has_local_steps for plan in plans(result)]
-    assert not all(are_local)
-    assert are_local[-1]
+    num_steps = [parse(plan["strategy"]).steps_per_sync for plan in plans(result)]
+    assert min(num_steps) == 1 < num_steps[-1]
     assert any("drift" in event["cause"] for event in of_kind(result, "decision"))
     assert audit(result.events).is_exact
+
+
+@pytest.mark.smoke
+def test_a_run_begins_with_the_users_own_batch_and_rate(monkeypatch):
+    scales = []
+    monkeypatch.setattr(learner, "scaled_step", lambda _, s: scales.append(s) or nullcontext())
+    result = train(LOW_SGD, gpus("abcd"), noise=30.0)
+    assert sum(plans(result)[0]["shares"].values()) > BATCH
+    assert {(each.progress, each.gradient) for each in scales[: 4 * 6]} == {(1.0, 0.5)}
+    assert [event["num_steps"] for event in of_kind(result, "work")[: 4 * 6]] == [1] * 24
+    assert max(each.progress for each in scales) > 2
+
+
+@pytest.mark.slow
+def test_single_steps_survive_a_failure_and_a_restart_and_blame_nobody():
+    faults = [Fault("c", 5.0, 1.0), Fault("", 12.0, 0.4, "coordinator")]
+    strategy = "chain(Timed(1, scaled=True), Reduce(), Outer(1.0))"
+    optimizer = partial(torch.optim.SGD, lr=0.02, momentum=0.9)
+    result = train(optimizer, gpus("abcd"), faults, strategy=strategy)
+    assert loss_of(result) <= 1.02 * loss_of(train(optimizer, gpus("a")))
+    assert max(event["num_steps"] for event in of_kind(result, "work")) == 1
+    assert audit(result.events).is_exact
+    assert not of_kind(result, "trust")
+
+
+@pytest.mark.slow
+def test_a_job_that_trades_quality_gets_larger_batches_and_claims_no_gain():
+    results = [train(LOW_SGD, gpus("abcd"), trade_quality=each) for each in (False, True)]
+    careful, traded = (sum(plans(each)[0]["shares"].values()) for each in results)
+    assert careful < traded
+    assert [TimeAccount(each.events).alone() is None for each in results] == [False, True]
 
 
 @pytest.mark.slow

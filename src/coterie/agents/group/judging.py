@@ -7,7 +7,6 @@ step costs no round trip. An outlier's samples count, since they may be the caus
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
 
 import torch
 from torch import Tensor
@@ -27,7 +26,7 @@ from coterie.training.outliers import (
     total_norm,
 )
 
-WEIGHTED_MEAN = Reduce()
+WEIGHTED_MEANS = (Reduce(), Reduce(transport="server"))
 MIN_JUDGED_STEPS = 8  # A round with this many local steps can afford a round trip.
 
 Parts = Iterable[tuple[slice, Tensor]]
@@ -37,9 +36,7 @@ def is_judged(member: GroupMember) -> bool:
     """Return whether the group takes a weighted mean of updates that should be alike."""
     strategy = member.active_strategy
     is_plain = strategy.worker_grouping is None and not strategy.has_secret_noise
-    if not (member.judges_updates and is_plain and isinstance(strategy.exchange, Reduce)):
-        return False
-    return replace(strategy.exchange, transport=WEIGHTED_MEAN.transport) == WEIGHTED_MEAN
+    return member.judges_updates and is_plain and strategy.exchange in WEIGHTED_MEANS
 
 
 def describe(member: GroupMember, work: RoundWork, own_parts: Parts) -> Tensor:

@@ -11,6 +11,7 @@ from coterie.coordinator.state.run_state import Run
 from coterie.leases import MIN_MEMBER_SAMPLES
 from coterie.planner.cost.drift import (
     MIN_ROUND_STEPS,
+    ROUND_GROWTH,
     SINGLE_STEP_FACTOR,
     full_gain,
     load_of,
@@ -100,7 +101,7 @@ def is_plan_held_back(run: Run) -> bool:
     strategy = run.planning.strategy
     if strategy is None or not strategy.is_scaled or strategy.has_single_steps:
         return False
-    return run.measurements.drift.trusted_steps <= 2 * strategy.steps_per_sync
+    return run.measurements.drift.trusted_steps <= ROUND_GROWTH * strategy.steps_per_sync
 
 
 def exceeded_limit(run: Run) -> str:

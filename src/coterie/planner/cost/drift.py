@@ -28,7 +28,8 @@ GAIN_MARGIN = 0.2
 SMOOTHING = 0.8
 MAX_LOAD_GROWTH = 1.3  # in each round, because a low drift may be noise
 NUM_NEEDED_PROBES = 3
-PROBE_INTERVALS = 2, 16  # in single steps, before and after the drift is known
+PROBE_INTERVAL = 16  # single steps, once the drift is known
+ROUND_GROWTH = 3.0  # of the first long rounds, whose drift is only extrapolated
 MAX_PROBE_EXCESS = 2.0  # of the limit, by the drift that is expected of a probe
 MAX_AGE_ROUNDS = 4  # of the longest kind, after which the drift is no longer known
 SINGLE_STEP_FACTOR = 2.5  # With momentum, longer rounds drift this much more for their load.
@@ -55,6 +56,11 @@ def max_job_steps(world: World, num_agents: float) -> float:
     if world.max_load is None:
         return longest
     return min(longest, world.max_load / load_of(num_agents, 1.0))
+
+
+def first_probe_step(world: World) -> float:
+    """Return when measuring begins. The first steps are fragile, and more so with small batches."""
+    return min(len(world.devices) + 2, world.run_steps / MIN_ROUNDS)
 
 
 def relaxation(measured_step: float, step: float) -> float:
@@ -107,7 +113,7 @@ class DriftMeter:
 
     def forget_if_old(self, step: float, run_steps: float) -> None:
         """Require new measurements if there has been none for long."""
-        if step - self._step > MAX_AGE_ROUNDS * max(run_steps / MIN_ROUNDS, PROBE_INTERVALS[1]):
+        if step - self._step > MAX_AGE_ROUNDS * max(run_steps / MIN_ROUNDS, PROBE_INTERVAL):
             self._num_recent = 0
 
     @property
@@ -117,12 +123,12 @@ class DriftMeter:
 
     def is_probe_due(self, world: World, step: int) -> bool:
         """Return whether the single step after this one should overlap with the exchange."""
-        if step < min(len(world.devices) + 2, world.run_steps / MIN_ROUNDS):
-            return False  # The first steps are the most fragile, and more so with small batches.
+        if step < first_probe_step(world):
+            return False
         load = (len(world.devices) + 1) / SINGLE_STEP_FACTOR
         if load > MAX_PROBE_EXCESS * (world.max_load or math.inf):
             return False  # The probe itself would do harm.
-        return self.num_single_rounds % PROBE_INTERVALS[self.is_known] == 0
+        return not self.is_known or self.num_single_rounds % PROBE_INTERVAL == 0
 
     def max_load(self, rate: float, step: float) -> float | None:
         """Return the largest load at this learning rate, or None if no limit is known."""
@@ -133,5 +139,5 @@ class DriftMeter:
 
     @property
     def trusted_steps(self) -> float:
-        """The local steps that a round may have, so that rounds only double in length."""
-        return MIN_ROUND_STEPS * 2.0 ** min(self.num_long_rounds, 30)
+        """The local steps that a round may have, given the long rounds so far."""
+        return MIN_ROUND_STEPS * ROUND_GROWTH ** min(self.num_long_rounds, 30)

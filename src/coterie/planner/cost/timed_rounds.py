@@ -20,7 +20,12 @@ from coterie.planner.cost.communication import (
     mean_s,
     transfer_times_s,
 )
-from coterie.planner.cost.drift import MIN_ROUND_STEPS, max_job_steps
+from coterie.planner.cost.drift import (
+    MIN_ROUND_STEPS,
+    NUM_NEEDED_PROBES,
+    first_probe_step,
+    max_job_steps,
+)
 from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
 from coterie.planner.cost.statistical_efficiency import conservative_efficiency
 from coterie.world import FIRST_SYNC_OVERHEAD_S, Option, World
@@ -73,6 +78,9 @@ def predict_timed(profile: StrategyProfile, cohort: Cohort) -> Option:
     num_rounds = world.run_steps * world.batch / num_samples
     # No step follows the last round.
     hidden_s = (transfer_s - waiting_s) * max(0.0, 1 - 1 / num_rounds)
+    if profile.strategy.is_scaled and world.max_load is None:  # The run begins with single steps.
+        num_single = first_probe_step(world) + NUM_NEEDED_PROBES
+        hidden_s *= max(0.0, 1 - num_single / num_rounds)
     factor = time_factor(world, round_kind(profile.strategy, cohort.num_members))
     round_s = factor * (compute_s + cpu_s + transfer_s - hidden_s)
     return Option(
