@@ -23,6 +23,7 @@ from torch import Tensor, nn
 MAX_EXCESS = 3.0  # the product of an agent's excesses, above which it is an outlier
 WARM_UP_STEPS = 20  # Fewer steps of the others say little about how large a healthy value can be.
 MAX_OWN_RATIO = 8.0  # of an agent's own record to the others', so that no fault grows in steps
+MIN_LOSS = 1.0  # A loss may pass through zero, where its ratios mean nothing.
 OUTLIER_WEIGHT = 1e-9  # An outlier sends zeros. With a weight of 0, its samples would not count.
 OVERFLOW = 1e38  # stands for a size that is not finite in float32
 
@@ -158,6 +159,7 @@ class SizeHistory:
         self._sent_S, self._accepted_S = remainder * self._sent_S, remainder * self._accepted_S
         root = math.sqrt(max(1, num_steps))  # Changes add up as in a random walk.
         sizes = sizes._replace(buffers=sizes.buffers / root, update=sizes.update / root)
+        sizes = sizes._replace(loss=max(MIN_LOSS, abs(sizes.loss)))
         known = [min(abs(each), OVERFLOW) if weight and each == each else 0.0 for each in sizes]
         own = [weight, self.num_steps + num_steps, self._excesses[0], *known]
         return torch.cat([self._sent_S.new_tensor(own), self._accepted_S, self._sent_S])

@@ -21,6 +21,7 @@ MAX_NORM_RATIO = 3.0  # larger updates, relative to the median, are down-weighte
 OPPOSED_DEVIATIONS = -6.0  # standard errors: practically impossible by chance
 OPPOSED_COSINE = -0.05  # Compression alone can make updates that are pure noise slightly opposed.
 RECENT_COSINE = -0.25  # A few reports are judged more often, so they must oppose more clearly.
+REVERSED_COSINE = -0.5  # Such an update counts even if it closely follows another.
 MIN_TRUST = 1 / 16  # members with less weight are excluded
 
 
@@ -62,15 +63,16 @@ class UpdateStats:
         norm_product = math.sqrt(norms.own_sq * norms.agreed_sq)
         self.cosine = norms.dot_product / norm_product if norm_product > 0 else 0.0
         self.norm_ratio = math.sqrt(norms.own_sq / norms.agreed_sq) if norms.agreed_sq > 0 else 0.0
-        self._num_skipped_steps += num_local_steps
-        if self._num_skipped_steps < MIN_INDEPENDENT_STEPS:
-            return
-        self._num_skipped_steps = 0.0
         weight = norms.weight_fraction
-        self._alignments.append(norms.dot_product - weight * norms.own_sq)
+        alignment = norms.dot_product - weight * norms.own_sq
         others_sq = norms.agreed_sq - 2 * weight * norms.dot_product + weight**2 * norms.own_sq
         product = math.sqrt(norms.own_sq * max(0.0, others_sq))
-        self._cosines.append(self._alignments[-1] / product if product > 0 else 0.0)
+        cosine = alignment / product if product > 0 else 0.0
+        self._num_skipped_steps += num_local_steps
+        if self._num_skipped_steps >= MIN_INDEPENDENT_STEPS or cosine < REVERSED_COSINE:
+            self._num_skipped_steps = 0.0
+            self._alignments.append(alignment)
+            self._cosines.append(cosine)
 
     @property
     def norm(self) -> float | None:
