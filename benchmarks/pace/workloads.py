@@ -23,6 +23,7 @@ from benchmarks.pace import device
 from benchmarks.pace.device import sleep_until, this_cell, this_device
 from benchmarks.pace.shapes import CLASSES, SHAPES, TEXT_POSITIONS, num_test
 
+GRADIENT_NOISE = 1e-6  # It is so small that the hosts hardly drift apart.
 NUM_LAYERS = 4  # Gradients appear in this many parts, so that their exchange can overlap.
 _model_numbers = itertools.count()
 _encoded = Counter[str]()  # what the encoder has computed since the last pass of its head
@@ -89,8 +90,11 @@ class Paced(nn.Module):
         sizes = self.shape.tensors[:: this_cell().shrink]
         scale = sum(self.shape.tensors) / this_cell().shrink / max(1, sum(sizes))
         self.weights = nn.ParameterList(2 + torch.rand(math.ceil(scale * size)) for size in sizes)
-        gradients = [each.detach() - 2 for each in self.weights]
-        self.emulation = _Emulation(os.getpid() * 1000 + next(_model_numbers), gradients)
+        # Equal gradients on all hosts would tell `auto` that a larger batch has no use.
+        number = os.getpid() * 1000 + next(_model_numbers)
+        generator = torch.Generator().manual_seed(number)
+        noise = [torch.rand(each.shape, generator=generator) - 0.5 for each in self.weights]
+        self.emulation = _Emulation(number, [each.mul_(GRADIENT_NOISE) for each in noise])
         self.network = _small_network() if self.shape.is_real else None
 
     def forward(self, inputs: Tensor) -> Tensor:
@@ -120,7 +124,8 @@ class Paced(nn.Module):
             logits_BK[:, 0] = self.weights[-1].detach()[0]
             return logits_BK
         first = inputs[(0,) * inputs.ndim]
-        self.emulation.gradients[-1][0] = 1 + float(first.detach()) % 0.7  # Batches must differ.
+        gradient = 1 + float(first.detach()) % 0.7  # Batches must differ.
+        self.emulation.gradients[-1][0] = 100 * GRADIENT_NOISE * gradient
         return logits_BK + 0 * first  # An encoder before this model needs a gradient too.
 
 

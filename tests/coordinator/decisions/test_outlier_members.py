@@ -12,6 +12,7 @@ from coterie.coordinator.decisions.outlier_members import (
     record_norms,
     update_trust,
 )
+from coterie.planner.cost.member_trust import UpdateNorms, UpdateStats
 from coterie.transport.control import messages
 
 ENDLESS = {"epochs": 1e4}
@@ -124,3 +125,19 @@ def test_an_exact_run_never_changes_the_weight_of_samples(harness, length):
     h.run.now_s += FIRST_WAIT_S + 1
     update_trust(h.run)
     assert h.run.planning.trust == {}
+
+
+def test_the_old_updates_of_an_idle_member_are_forgotten(harness):
+    h = harness(until=ENDLESS).run_until_training()
+    feed(h, 3, a=1.0, b=1.0, idle=40.0)
+    update_trust(h.run)
+    assert h.run.measurements.update_stats.keys() == {"a", "b"}
+
+
+def test_updates_that_momentum_links_count_once_for_the_direction():
+    slightly_opposed = UpdateNorms(1.0, 0.25, 0.2, 8.0, 1 / 3)
+    independent, linked = UpdateStats(), UpdateStats()
+    for _ in range(20):
+        independent.add(slightly_opposed)
+        linked.add(slightly_opposed, num_local_steps=1)
+    assert (independent.is_opposed(), linked.is_opposed()) == (True, False)

@@ -63,7 +63,9 @@ def update_trust(run: Run) -> str:
     ]
     for name in readmitted:
         readmit_on_probation(run, name)
-    stats = {n: s for n, s in run.measurements.update_stats.items() if n in group.members}
+    stats = run.measurements.update_stats
+    for name in stats.keys() - set(group.members):  # By its return, all updates may have shrunk.
+        del stats[name]
     has_dynamic_steps = strategy.local_steps is not None and strategy.local_steps.has_dynamic_steps
     outliers = find_outliers(stats, has_dynamic_steps=has_dynamic_steps)
     excluded = [name for name in sorted(outliers) if _try_exclude(run, name, *outliers[name])]
