@@ -83,6 +83,7 @@ FEATURES = {
     "script": KINDS["script"],
     "precision": {"task": LanguageModelSpec(model="base", train="chats.jsonl")},
     "exact": {"exact": True},
+    "trade_quality": {"trade_quality": True},
     "share_data": {"share_data": True},
     "backup_on": {"backup_on": "laptop"},
     "ranks": {"ranks": 2},

@@ -22,6 +22,8 @@ WHOLE = "--strategy=chain(Timed(4, batch=8), Reduce(), Outer(1.0))"
 DECLARED = "--set=loss_reduction=mean"
 DIVIDED = "--strategy=chain(Timed(2, batch=6), Reduce(), Outer(1.0))"
 
+SCALED = "--strategy=chain(Timed({}, scaled=True), Reduce(), Outer(1.0))"
+
 
 @pytest.fixture
 def runs(desk: Any) -> Runs:
@@ -79,8 +81,10 @@ def test_a_trainer_logs_the_loss_of_all_samples_of_its_steps(runs: Runs):
         ({"loop": "accelerate", "own_loss": True}, WHOLE),
         ({"loop": "trainer", "max_steps": 70}, DIVIDED),
         ({"loop": "accelerate"}, DIVIDED),
+        ({"loop": "trainer"}, SCALED.format(1)),
+        ({"loop": "trainer"}, SCALED.format(2)),
     ],
-    ids=["trainer", "own-loss", "trainer-divided", "accelerate-divided"],
+    ids=["trainer", "own-loss", "trainer-divided", "accelerate-divided", "single", "scaled"],
 )
 def test_each_sample_is_trained_once_in_each_epoch_near_its_own_step(runs: Runs, options, strategy):
     train(runs, options, strategy)

@@ -359,6 +359,7 @@ _SEPARATE_TASKS = _group(
     "Separate tasks",
     lambda job: _task_kind(job) == "separate",
     _setting("exact", "Each agent trains its own model, so there is no strategy to limit."),
+    _setting("trade_quality", _NO_ROUNDS),
     *(
         _setting(key, _NO_ROUNDS)
         for key in ("strategy", "baselines", "deterministic", "agents.spares", "agents.use_all")
@@ -468,6 +469,7 @@ _FEDERATIONS = _group(
     ),
     _setting("backup_on", "Guests are not trusted with a copy of the run."),
     _setting("exact", "Guests take local steps, which differ from training on one machine."),
+    _setting("trade_quality", "The job sets the local steps of its guests."),
     Restriction(
         "strategy",
         "strategies that do more than compress",

@@ -82,6 +82,7 @@ class TrainOptions(RunOptions, total=False):
     # Keys of the job file.
     agents: int | Mapping[str, Any]
     exact: bool
+    trade_quality: bool
     engine: Mapping[str, Any]
     listen: str
     keys_folder: str
@@ -118,7 +119,7 @@ def train(
         until: The stop conditions, such as `{"epochs": 10, "accuracy": 0.95}`. The keys are
             `epochs`, `steps`, `minutes` and the task's metrics. The first one reached ends the run.
         **options: The keyword arguments below, and these keys of the job file: `name`, `seed`,
-            `agents`, `strategy`, `exact`, `deterministic`, `score_every`, `best`,
+            `agents`, `strategy`, `exact`, `trade_quality`, `deterministic`, `score_every`, `best`,
             `checkpoint_every_s`, `keep_checkpoints`, `track`, `knowledge`, `engine`, `listen`,
             `keys_folder`, `share_data`, `keep_samples`, `data_cache`, `encrypt`, `backup_on`,
             `baselines`, `drill` and `root`. An option that is None has its default.

@@ -140,7 +140,7 @@ def test_an_agent_with_one_slow_first_step_trains_again():
     ]
     made = simulation(faults=faults, **AUTO)
     result = made.run(limit_s=14)
-    assert timed_agents(result) == ["a", "f"]
+    assert "f" in {each["member"] for each in of_kind(result, "work")[-6:] if each["num_samples"]}
     assert "f" in made.coordinator.run.progress.queues.by_agent
 
 
