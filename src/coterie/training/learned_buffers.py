@@ -36,9 +36,7 @@ class LearnedBuffers:
         self._means: dict[int, Tensor] = {}
         self._checksums: dict[int, bytes] = {}
         self._agreed: dict[int, Tensor] = {}  # the last values that were no outliers
-        self._common_means: dict[
-            int, Tensor
-        ] = {}  # the last ones of this group, equal on all agents
+        self._common_means: dict[int, Tensor] = {}  # this group's last ones, equal on all agents
         self.have_differed = False  # whether agents have changed a buffer in different ways
         self._sent: dict[int, Tensor] = {}  # this agent's values, until they have differed
 

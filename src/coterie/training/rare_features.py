@@ -34,7 +34,7 @@ class RareFeatures:
         for group in optimizer.param_groups if self._tensors else ():
             weight = margin * (1 - float(group["betas"][0])) * (-1 if group["maximize"] else 1)
             for each in self._tensors.intersection(group["params"]):
-                if each.grad is not None and each in optimizer.state:
+                if each.grad is not None and "exp_avg" in optimizer.state.get(each, ()):
                     optimizer.state[each]["exp_avg"].add_(each.grad, alpha=weight)
 
 

@@ -79,7 +79,7 @@ def _gradient_norms(member: GroupMember, queue: StepQueue) -> list[tuple[Tensor,
 class _JudgedProbe(DriftProbe):
     """Ignores a suspect gradient, which is judged only with the next round.
 
-    A faulty one would suggest a huge drift, and lower every agent's learning rate for long.
+    A faulty one would suggest a huge drift, and shorten every agent's rounds for long.
     """
 
     def __init__(self, member: GroupMember, queue: StepQueue) -> None:
