@@ -23,7 +23,6 @@ from benchmarks.pace import device
 from benchmarks.pace.device import sleep_until, this_cell, this_device
 from benchmarks.pace.shapes import CLASSES, SHAPES, TEXT_POSITIONS, num_test
 
-GRADIENT_NOISE = 1e-6  # It is so small that the hosts hardly drift apart.
 NUM_LAYERS = 4  # Gradients appear in this many parts, so that their exchange can overlap.
 _model_numbers = itertools.count()
 _encoded = Counter[str]()  # what the encoder has computed since the last pass of its head
@@ -90,11 +89,8 @@ class Paced(nn.Module):
         sizes = self.shape.tensors[:: this_cell().shrink]
         scale = sum(self.shape.tensors) / this_cell().shrink / max(1, sum(sizes))
         self.weights = nn.ParameterList(2 + torch.rand(math.ceil(scale * size)) for size in sizes)
-        # Equal gradients on all hosts would tell `auto` that a larger batch has no use.
-        number = os.getpid() * 1000 + next(_model_numbers)
-        generator = torch.Generator().manual_seed(number)
-        noise = [torch.rand(each.shape, generator=generator) - 0.5 for each in self.weights]
-        self.emulation = _Emulation(number, [each.mul_(GRADIENT_NOISE) for each in noise])
+        gradients = [each.detach() - 2 for each in self.weights]
+        self.emulation = _Emulation(os.getpid() * 1000 + next(_model_numbers), gradients)
         self.network = _small_network() if self.shape.is_real else None
 
     def forward(self, inputs: Tensor) -> Tensor:
@@ -124,8 +120,7 @@ class Paced(nn.Module):
             logits_BK[:, 0] = self.weights[-1].detach()[0]
             return logits_BK
         first = inputs[(0,) * inputs.ndim]
-        gradient = 1 + float(first.detach()) % 0.7  # Batches must differ.
-        self.emulation.gradients[-1][0] = 100 * GRADIENT_NOISE * gradient
+        self.emulation.gradients[-1][0] = 1 + float(first.detach()) % 0.7  # Batches must differ.
         return logits_BK + 0 * first  # An encoder before this model needs a gradient too.
 
 
@@ -198,7 +193,11 @@ def _count_positions() -> None:
 
 
 class SparseAdam(torch.optim.Adam):
-    """Has the state and the device time of Adam, but changes only one value in 4,096."""
+    """Has the state and the device time of Adam, but changes only one value in 4,096.
+
+    Each host moves in its own direction, because equal updates would tell `auto` that a larger
+    batch has no noise to average out.
+    """
 
     def __init__(self, params: Iterable[Any], lr: float = 1e-4) -> None:
         super().__init__(params, lr)
@@ -213,7 +212,8 @@ class SparseAdam(torch.optim.Adam):
         if self._viewed is None or self.state[last].get("exp_avg") is not self._viewed:
             self._view_state(params)  # The state is new, or was loaded.
         this_device().enqueue("optimizer", self._work_s)
-        torch._foreach_sub_(self._views, self.param_groups[0]["lr"] * float(last.grad[0]))
+        length = self.param_groups[0]["lr"] * float(last.grad[0])
+        torch._foreach_sub_(self._views, self._directions, alpha=length)
         return loss
 
     def _view_state(self, params: Sequence[Tensor]) -> None:
@@ -222,6 +222,10 @@ class SparseAdam(torch.optim.Adam):
             if not (state := self.state[each]):
                 state.update(exp_avg=each + 1, exp_avg_sq=each + 2, step=torch.zeros(()))
             self._views += [values.detach().view(-1)[::4096] for values in (each, *state.values())]
+        generator = torch.Generator().manual_seed(os.getpid())
+        noise = [torch.rand(len(view), generator=generator) - 0.5 for view in self._views]
+        noise[-1 - len(state)][0] = 1.0  # The test loss falls with this weight.
+        self._directions = [each.to(view) for each, view in zip(noise, self._views, strict=True)]
         self._viewed = self.state[params[-1]]["exp_avg"]
         moved_bytes = (
             device.OPTIMIZER_BYTES * this_cell().shrink * sum(each.numel() for each in params)
