@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from pathlib import Path
 
-import psutil
 import pytest
 import torch
-from torch import nn
 
 import coterie
 from coterie.errors import JobError
 from coterie.launch.start.choose_trainer import launch
 from coterie.model_split import Shard
-from coterie.shards.own_model import ModelOnDisk
 from coterie.stages.training.own_model import SplitOwnModel
 from tests.stages.threads import use_threads
 from tests.support.own_model_runs import POINTS, TAGGER, assert_same, job_of, train
@@ -122,14 +120,21 @@ def test_blocks_that_work_in_place_can_be_recomputed():
     torch.testing.assert_close(*gradients)
 
 
+MEASURE_GROWTH = """
+import psutil
+from torch import nn
+from coterie.shards.own_model import ModelOnDisk
+resident_bytes = []
+def layer():
+    resident_bytes.append(psutil.Process().memory_info().rss)
+    return nn.Linear(1000, 1000)
+whole = ModelOnDisk(lambda: nn.Sequential(*(layer() for _ in range(25))), ".")
+model_bytes = sum(parameter.nbytes for parameter in whole.model.parameters())
+print((max(resident_bytes) - resident_bytes[0]) / model_bytes)
+"""
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems unload pages later")
 def test_the_whole_model_is_never_in_memory():
-    resident_bytes = []
-
-    def layer():
-        resident_bytes.append(psutil.Process().memory_info().rss)
-        return nn.Linear(1000, 1000)
-
-    whole = ModelOnDisk(lambda: nn.Sequential(*(layer() for _ in range(25))), ".")
-    model_bytes = sum(parameter.nbytes for parameter in whole.model.parameters())
-    assert max(resident_bytes) - resident_bytes[0] < model_bytes / 4
+    # The heap that earlier tests have left in this process would change the measurement.
+    assert float(subprocess.check_output([sys.executable, "-c", MEASURE_GROWTH])) < 0.25

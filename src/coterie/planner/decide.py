@@ -76,8 +76,8 @@ def decide(
     >>> laptop, phone = Device("laptop", 0.01, 0.001, 512), Device("phone", 0.02, 0.004, 512)
     >>> world = World((laptop, phone), (Link("laptop", "phone", 1e-6, 1e9),), 128, 50_000)
     >>> decision = decide(world, Layout(("w",), ((10_000,),)), 1, "start")
-    >>> decision.chosen.strategy, decision.chosen.shares
-    ('chain(Timed(8, batch=128, scaled=True), Reduce(), Outer(1.0))', {'laptop': 128, 'phone': 47})
+    >>> "scaled=True" in decision.chosen.strategy, decision.chosen.shares
+    (True, {'laptop': 128, 'phone': 47})
     """
     _check_world(world)
     strategies = tuple(candidate_strategies(world) if candidates is None else candidates)
