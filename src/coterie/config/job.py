@@ -317,8 +317,8 @@ class Job(JobSection):
     """Whether to allow only strategies that equal training on one machine. `auto` then chooses
     neither local steps nor compression."""
     trade_quality: Flag = False
-    """Whether `auto` may accept a higher loss to finish sooner. It then allows four times the drift
-    and the batch, and gives fixed rounds of local steps to jobs that cannot use timed ones."""
+    """Whether `auto` may accept a higher loss to finish sooner. It then allows larger batches and
+    more local steps than the measured limits, even in jobs that cannot measure them."""
     loss_reduction: Literal["auto", "mean", "sum", "other"] = "auto"
     """Declares that a script's loss is a `mean` or a `sum` over independent samples, so that its
     loop may receive only its agent's samples. With `auto`, the loop sees whole batches. With

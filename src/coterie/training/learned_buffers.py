@@ -91,7 +91,7 @@ class LearnedBuffers:
                 copy_from_host(buffer, self._agreed[index])
 
     def change(self) -> float:
-        """Return how much the buffers have changed since they were averaged or kept."""
+        """Return the buffers' largest relative change since the last `load_means` or `keep`."""
         buffers = self._tensors(self.learned or self._agreed)
         on_host = all_to_host([*buffers.values()])
         return self._change(self._agreed, dict(zip(buffers, on_host, strict=True)))

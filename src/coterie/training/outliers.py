@@ -62,7 +62,7 @@ class Mean(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """How the sizes of all agents relate to the records."""
+    """Each agent's `Sizes` in a round, compared with the largest ones that the group has seen."""
 
     acceptable_MS: Tensor  # the sizes that may become an agent's own record
     records_MS: Tensor
@@ -106,7 +106,7 @@ def fading(earlier_step: int, step: int) -> float:
 
 
 class SizeHistory:
-    """The largest sizes of one agent.
+    """Tracks one agent's largest gradient norm, loss, change of buffers and update so far.
 
     >>> histories = [SizeHistory() for _ in range(3)]
     >>> sizes = zip(histories, (1.0, 2.0, 202.0))
@@ -205,7 +205,7 @@ def total_norm(parts: Iterable[Tensor]) -> Tensor:
 
 
 def largest_gradient(steps: Iterable[tuple[Tensor, float]]) -> float:
-    """Return the largest norm of some local steps, given each one's norm and weight.
+    """Return the largest gradient norm among local steps, scaled down for smaller batches.
 
     >>> largest_gradient([(torch.tensor(2.0), 32), (torch.tensor(16.0), 1)])
     2.0

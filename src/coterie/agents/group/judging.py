@@ -1,4 +1,4 @@
-"""Judges the agents' values in a fixed round, before its result is applied.
+"""Finds an agent with an abnormally large gradient, loss or update before a round is applied.
 
 After a short round, the agents compare their values only if the result is a record, so an ordinary
 step costs no round trip. An outlier's samples count, since they may be the cause.

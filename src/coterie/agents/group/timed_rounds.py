@@ -3,7 +3,7 @@
 The agent trains from its queue all the time. When the coordinator ends a round, the agent copies
 its parameters, and `timed_exchange` computes the new global ones during the next steps. The agent
 then adds the difference between the two, so every step enters exactly one update. Training pauses
-only for that copy and that addition.
+only for that copy and that addition, unless the coordinator has asked for single steps.
 """
 
 from __future__ import annotations

@@ -52,7 +52,7 @@ class StepQueue:
         self.batches: deque[QueuedBatch] = deque()
         self.newest: QueuedLease | None = None  # Its scaling applies to all batches at once.
         self.taken: list[TakenStep] = []
-        self.num_probed = 0  # of these, which the next step measures while they are exchanged
+        self.num_probed = 0  # the steps in `taken` whose exchange may overlap with one more
         self.unreported: list[TakenStep] = []  # of the current lease
         self.has_unfinished_step = False  # It stays set if a step raises an error.
         self.num_finished = 0  # leases

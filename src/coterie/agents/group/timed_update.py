@@ -55,9 +55,7 @@ class TimedUpdate:
 
     def __init__(self, member: GroupMember, strategy: Strategy, ctx: StepContext) -> None:
         self.is_averaged = False
-        self._is_discarded = (
-            False  # If so, the error of its encoding must not enter the next round.
-        )
+        self._is_discarded = False  # If so, its encoding error must not enter the next round.
         self.products = torch.zeros(3)  # see UpdateNorms
         self._sizes: list[Tensor] = []  # the largest value of each encoded slab
         self._strategy = strategy

@@ -70,9 +70,10 @@ def prefer_all_timed(decision: Decision) -> Decision:
 
 
 def prefer_common_steps(decision: Decision) -> Decision:
-    """Keep an exchange after each step, unless several local steps on fewer agents gain much.
+    """Prefer more agents that synchronise after every step to fewer that take local steps.
 
-    Such a plan is at the limit of its drift, and agents that return have to receive the state.
+    The latter must gain `MIN_LOCAL_GAIN`, because they are at the limit of their drift, and agents
+    that return have to receive the state.
     """
     best = decision.chosen
     common = [

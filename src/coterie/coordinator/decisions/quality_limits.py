@@ -24,7 +24,7 @@ from coterie.transport.control.messages import RoundReport
 from coterie.transport.control.timed_messages import LeaseScaling
 from coterie.world import World
 
-MAX_LOAD_EXCESS, MAX_BATCH_EXCESS = 1.5, 1.2  # A lower gain absorbs these without a new plan.
+MAX_LOAD_EXCESS, MAX_BATCH_EXCESS = 1.5, 1.2  # The limits are noisy, so a plan may exceed them.
 MIN_RELAXATION = 1.2  # of a limit, for it to be named as the cause of a new plan
 
 
@@ -97,7 +97,7 @@ def is_probe_due(run: Run) -> bool:
 
 
 def is_plan_held_back(run: Run) -> bool:
-    """Return whether the last rounds have had fewer steps than the plan, to measure the drift."""
+    """Return whether rounds are still growing to the plan's length, so it cannot be timed yet."""
     strategy = run.planning.strategy
     if strategy is None or not strategy.is_scaled or strategy.has_single_steps:
         return False

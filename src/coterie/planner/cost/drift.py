@@ -23,7 +23,7 @@ from coterie.world import World
 MAX_DRIFT = 0.055  # A model's loss rises by far less than its agents' drift.
 MIN_ROUNDS = 30  # of a run, so that its schedule and the measurements change little within one
 MIN_ROUND_STEPS = 2  # One of them hides the exchange.
-# This makes up for the drift and the larger batch. A model that overfits loses by more.
+# This makes up for the drift and the larger batch. More would harm a model that overfits.
 GAIN_MARGIN = 0.2
 SMOOTHING = 0.8
 MAX_LOAD_GROWTH = 1.3  # in each round, because a low drift may be noise
@@ -118,11 +118,11 @@ class DriftMeter:
 
     @property
     def is_known(self) -> bool:
-        """Whether there are enough recent measurements to allow longer rounds."""
+        """Whether the drift has been measured often and recently enough to allow local steps."""
         return self._num_recent >= NUM_NEEDED_PROBES
 
     def is_probe_due(self, world: World, step: int) -> bool:
-        """Return whether the single step after this one should overlap with the exchange."""
+        """Return whether agents should take one step during this exchange, to measure the drift."""
         if step < first_probe_step(world):
             return False
         load = (len(world.devices) + 1) / SINGLE_STEP_FACTOR
