@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from coterie.sync.codecs import E3M0, Bf16, Codec, Fp16, Int4, Int8, Sign, Stochastic
+from coterie.sync.codecs import E3M0, Bf16, Codec, Fp16, Int4, Int8, RotatedSign, Sign, Stochastic
 from coterie.types import StepContext
 
 CODECS: list[Codec] = [
@@ -21,6 +21,7 @@ CODECS: list[Codec] = [
     E3M0(24),
     Sign(),
     Sign(40),
+    RotatedSign(),
     Stochastic(8, 32),
     Stochastic(4, 64),
     Stochastic(16),

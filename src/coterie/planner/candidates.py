@@ -23,7 +23,7 @@ from coterie.planner.cost.goodput import solo_samples_per_s
 from coterie.planner.cost.timed_rounds import max_total_batch
 from coterie.planner.partition.fast_link_groups import Groups, find_fast_link_groups, probe_time_s
 from coterie.sync import recipes
-from coterie.sync.codecs import ChunkTopK, ErrorFeedback, Int4, Int8
+from coterie.sync.codecs import ChunkTopK, ErrorFeedback, Int4, Int8, RotatedSign
 from coterie.sync.exchange import Reduce
 from coterie.sync.groups import Islands
 from coterie.sync.outer_optimizers import Outer
@@ -41,6 +41,8 @@ TIMED_STEP_COUNTS = (MIN_ROUND_STEPS, 4, 8, 16, 32, 64, 128, 256, 512)
 BATCH_EIGHTHS = (1, 1.5, 2, 3, 4, 6, 8)  # of the job's batch, for the fastest agent
 NUM_FRAGMENTS = 4
 CODECS = (ErrorFeedback(Int8()), ErrorFeedback(Int4()))
+# Single steps beat all-reduce only because an update, unlike a gradient, tolerates so few bits.
+SINGLE_STEP_CODECS = (ErrorFeedback(Int4()), ErrorFeedback(RotatedSign()))
 SPARSE_CODEC = ErrorFeedback(ChunkTopK())
 LOW_MOMENTUM, HIGH_MOMENTUM = Outer(0.7, 0.5, nesterov=True), Outer(0.7, 0.9, nesterov=True)
 MAX_OVERLAP_FRACTION = 0.5  # more overlap makes updates too stale
@@ -110,12 +112,14 @@ def _own_batches(world: World) -> tuple[int, ...]:
 @lru_cache(maxsize=16)
 def _timed_strategies(own_batches: tuple[int, ...]) -> tuple[Strategy, ...]:
     packs: list[tuple[Transform, ...]] = [(), *((codec,) for codec in CODECS)]
-    # Single steps beat all-reduce only because an update, unlike a gradient, tolerates 4 bits.
-    single_steps = chain(Timed(1, scaled=True), CODECS[-1], Reduce(), Outer(1.0))
-    return single_steps, *(
+    single_steps = [
+        chain(Timed(1, scaled=True), codec, Reduce(), Outer(1.0)) for codec in SINGLE_STEP_CODECS
+    ]
+    local_steps = [
         chain(Timed(num_steps, batch=own_batch, scaled=True), *pack, Reduce(), Outer(1.0))
         for num_steps, pack, own_batch in product(TIMED_STEP_COUNTS, packs, own_batches)
-    )
+    ]
+    return (*single_steps, *local_steps)
 
 
 @lru_cache(maxsize=64)  # estimates change all the time, these arguments rarely

@@ -16,6 +16,7 @@ from coterie.sync.codecs import (
     Int8,
     PowerSGD,
     RandomK,
+    RotatedSign,
     Sign,
     Stochastic,
     TopK,
@@ -631,7 +632,8 @@ _RECIPES: tuple[Callable[..., Strategy], ...] = (
 RECIPE_NAMES = tuple(recipe.__name__.replace("_", "-") for recipe in _RECIPES)
 RECIPES: Mapping[str, Callable[..., Strategy]] = dict(zip(RECIPE_NAMES, _RECIPES, strict=True))
 _AGGREGATION_RULES = (Mean, Median, TrimmedMean, Krum, MultiKrum, CentredClip, Kin)
-_CODECS = (Fp16, Bf16, Int8, Int4, E3M0, Stochastic, Sign, TopK, ChunkTopK, RandomK, PowerSGD)
+_DENSE_CODECS = (Fp16, Bf16, Int8, Int4, E3M0, Stochastic, Sign, RotatedSign)
+_SPARSE_CODECS = (TopK, ChunkTopK, RandomK, PowerSGD)
 _LOCAL_TRANSFORMS = (Every, DyLU, Timed, Prox, Islands, Pipeline)
 _MAPS = (Clip, Only, Even, Noise, Discount, Outer, OuterAdam, OuterYogi, DelayedNesterov)
 _EXCHANGES = (Reduce, Gossip, Pairs, Push, Merge)
@@ -641,7 +643,8 @@ TRANSFORMS: Mapping[str, Callable[..., object]] = {
         chain,
         *_LOCAL_TRANSFORMS,
         *_MAPS,
-        *_CODECS,
+        *_DENSE_CODECS,
+        *_SPARSE_CODECS,
         ErrorFeedback,
         *_EXCHANGES,
         *_AGGREGATION_RULES,

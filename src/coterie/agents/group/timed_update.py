@@ -20,7 +20,7 @@ from coterie.agents.group.member import GroupMember
 from coterie.errors import TrainingError
 from coterie.machine.compute.host_copies import to_device
 from coterie.sync import large_vectors
-from coterie.sync.codecs import ErrorFeedback, Int4
+from coterie.sync.codecs import ErrorFeedback, Int4, RotatedSign
 from coterie.sync.collective_ops import AllGather, AllReduce, AllToAll, Collective
 from coterie.sync.exchange import RoundContext
 from coterie.sync.outer_optimizers import Outer
@@ -40,7 +40,7 @@ def start_update(
     """Copy the parameters between two steps, onto the device that will compute the round."""
     codec = strategy.codec
     middle, outer = [*strategy.transforms[1:-2]], strategy.transforms[-1]
-    is_quantised = codec is not None and (codec.runs_on_gpu or type(codec) is Int4)
+    is_quantised = codec is not None and (codec.runs_on_gpu or type(codec) in (Int4, RotatedSign))
     if type(outer) is not Outer or middle != ([strategy.pack] if is_quantised else []):
         if member.vectors.device != CPU:
             member.vectors.release()

@@ -26,7 +26,8 @@ def signal_to_noise(updates: Sequence[UpdateNorms]) -> float | None:
     >>> signal_to_noise([UpdateNorms(5.0, 4.0, 4.0, 8, 0.5)] * 2)
     3.0
     """
-    mean_sq = updates[0].agreed_sq
+    # The norm of the received mean would include the error of its compression, unlike this sum.
+    mean_sq = sum(each.weight_fraction * each.dot_product for each in updates)
     if not mean_sq > 0:
         return None
     # An agent that has taken more steps has a longer update, so only its direction counts.

@@ -59,7 +59,8 @@ def predict_timed(profile: StrategyProfile, cohort: Cohort) -> Option:
     num_samples = max(num_samples, profile.steps_per_sync * cohort.batch)
     if profile.strategy.has_single_steps:
         num_samples = cohort.batch
-        efficiency = 1 - PROGRESS_COST_AT_LIMIT
+        pack = profile.strategy.pack
+        efficiency = (1 - PROGRESS_COST_AT_LIMIT) * (pack.efficiency() if pack else 1.0)
     elif profile.strategy.is_scaled:
         max_samples = max(_max_samples(cohort), MIN_ROUND_STEPS * cohort.batch)
         num_samples = min(num_samples, max_samples)

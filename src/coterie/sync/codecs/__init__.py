@@ -5,6 +5,7 @@ from __future__ import annotations
 from coterie.sync.codecs.base import Codec, ErrorFeedback, Pack, Sketch
 from coterie.sync.codecs.low_rank import PowerSGD
 from coterie.sync.codecs.quantization import E3M0, Bf16, Fp16, Int4, Int8, Sign, Stochastic
+from coterie.sync.codecs.rotated_sign import RotatedSign
 from coterie.sync.codecs.sparse import ChunkTopK, RandomK, TopK
 
 __all__ = [
@@ -19,6 +20,7 @@ __all__ = [
     "Pack",
     "PowerSGD",
     "RandomK",
+    "RotatedSign",
     "Sign",
     "Sketch",
     "Stochastic",

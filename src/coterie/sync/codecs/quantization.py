@@ -159,7 +159,7 @@ class Blockwise(Codec):
         scratch = delta_N[:0].float()
         largest = delta_N[:0].float().new_zeros(())
         for slab in slabs(delta_N, block):
-            blocks_KB, scratch = _as_blocks(delta_N[slab], block, scratch)
+            blocks_KB, scratch = as_blocks(delta_N[slab], block, scratch)
             peak_K = self._block_magnitudes(blocks_KB, slab.stop - slab.start)
             largest = largest.maximum(peak_K.amax())
             block_range = slice(slab.start // block, -(-slab.stop // block))
@@ -260,7 +260,7 @@ class Blockwise(Codec):
             codes[first_byte : first_byte + packed_codes.numel()] = packed_codes
 
 
-def _as_blocks(values_N: Tensor, block: int, scratch: Tensor) -> tuple[Tensor, Tensor]:
+def as_blocks(values_N: Tensor, block: int, scratch: Tensor) -> tuple[Tensor, Tensor]:
     """Copy values into float32 blocks of shape (K, B), and return them and their buffer.
 
     One buffer serves all slabs, because freed memory returns to the system and new memory is slow.
