@@ -13,6 +13,9 @@ DEFAULT_FAILURES_PER_S = 1 / 86_400  # one a day: the prior until failures are c
 # Until one is measured: agents are never ready at the same moment, and each has to be woken.
 FIRST_SYNC_OVERHEAD_S = 0.004
 ASSUMED_EPOCHS = 10.0  # of a run that a metric may end
+# A GPU computes timed rounds if it has this many times the trained parameters' size to spare.
+# Their vectors take up to a quarter of that, and activations need the rest.
+GPU_ROUND_MEMORY_FACTOR = 36
 UNLIMITED_BATCH = 1 << 30  # samples: more than any batch
 
 

@@ -11,7 +11,7 @@ from coterie.planner.cost.goodput import shares_for
 from coterie.planner.cost.run_length import with_run_length
 from coterie.planner.decide import decide
 from coterie.planner.exact import decide_exactly, is_exact
-from coterie.sync.codecs import ChunkTopK, TopK
+from coterie.sync.codecs import ChunkTopK, Int4, Int8, RotatedSign, TopK
 from coterie.sync.parser import parse
 from coterie.types import Layout
 from coterie.world import Device, Link, World
@@ -144,3 +144,19 @@ def test_a_large_group_does_not_gather_sparse_updates(bytes_per_s):
     chosen = choose(replace(world(devices, num_steps=640_000), links=links)).chosen
     assert len(chosen.shares) == len(devices)
     assert not isinstance(parse(chosen.strategy).codec, TopK | ChunkTopK)
+
+
+@pytest.mark.parametrize(
+    ("spare_bytes", "bytes_per_s", "codec"),
+    [(8e9, 1.25e8, RotatedSign), (8e9, 1.25e9, Int4), (1e9, 1.25e8, Int8)],
+    ids=["ordinary link", "fast link", "no room on the GPUs"],
+)
+def test_single_steps_use_one_bit_only_where_that_saves_time(spare_bytes, bytes_per_s, codec):
+    devices = tuple(
+        Device(f"gpu{i}", 0.2, 1 / BATCH, 4096, spare_bytes=int(spare_bytes)) for i in range(8)
+    )
+    links = tuple(Link(a.name, b.name, 1e-4, bytes_per_s) for a, b in combinations(devices, 2))
+    given = replace(world(devices, max_load=1.0, has_only_gpus=True), links=links)
+    chosen = parse(decide(given, Layout(("w",), ((20_000_000,),)), 1, "start").chosen.strategy)
+    assert chosen.steps_per_sync == 1
+    assert type(chosen.codec) is codec

@@ -18,6 +18,7 @@ STRATEGIES = [
     INT4,
     "chain(Timed(5), Reduce(), Outer(0.7, 0.9))",
     "chain(Timed(5), Int8(), Reduce(), Outer(1.0))",
+    "chain(Timed(5), ErrorFeedback(RotatedSign()), Reduce(), Outer(1.0))",
     "chain(Timed(5), ErrorFeedback(Bf16()), Reduce(), Outer(1.0, 0.5))",
 ]
 

@@ -16,12 +16,11 @@ from coterie.machine.compute.memory_limit import own_limit_bytes
 from coterie.machine.compute.torch_device import device_free_bytes, used_bytes
 from coterie.machine.dependencies.torch_internals import tree_leaves
 from coterie.training.parameter_vector import ParameterVector
+from coterie.world import GPU_ROUND_MEMORY_FACTOR
 
 T = TypeVar("T")
 
 CPU = torch.device("cpu")
-MAX_VECTORS = 9  # of the model's size, with error feedback and outer momentum
-MAX_FREE_FRACTION = 0.25  # of the memory that is free between steps; activations need the rest
 
 
 class RoundVectors:
@@ -43,8 +42,7 @@ class RoundVectors:
         free_bytes = device_free_bytes(str(device))
         if limit_bytes := own_limit_bytes():
             free_bytes = min(free_bytes, limit_bytes - used_bytes(str(device)))
-        needed_bytes = MAX_VECTORS * trained.layout.size * trained.dtype.itemsize
-        if needed_bytes <= MAX_FREE_FRACTION * free_bytes:
+        if GPU_ROUND_MEMORY_FACTOR * trained.layout.size * trained.dtype.itemsize <= free_bytes:
             with self._lock:
                 self._spare.clear()
                 self.device = device

@@ -28,10 +28,11 @@ from coterie.planner.cost.drift import (
 )
 from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
 from coterie.planner.cost.statistical_efficiency import conservative_efficiency
-from coterie.world import FIRST_SYNC_OVERHEAD_S, Option, World
+from coterie.world import FIRST_SYNC_OVERHEAD_S, GPU_ROUND_MEMORY_FACTOR, Option, World
 
 MIN_ROUND_S = 0.1  # The coordinator takes part in every round.
 SENDING_S_PER_BYTE = 3.5e-9  # of a core, to encrypt, send and receive an update
+GPU_SPEEDUP = 30  # of passes over vectors: the memory bandwidth of a T4 over that of one core
 NUM_TALLIES = 2  # which precede the updates
 NUM_ORDER_MESSAGES = 2  # between a single step and its exchange
 MIN_RUN_STEPS = 120  # The limits are measured only during the first rounds.
@@ -44,10 +45,13 @@ def predict_timed(profile: StrategyProfile, cohort: Cohort) -> Option:
     """Predict the performance of a strategy with `Timed` for agents with these batch sizes."""
     world = cohort.world
     samples_per_s = sum(cohort.own_speeds_per_s)
-    cpu_s = FIRST_SYNC_OVERHEAD_S + CORE_S_PER_BYTE * profile.shared_payload.num_bytes
+    vectors_s = CORE_S_PER_BYTE * profile.shared_payload.num_bytes
+    vectors_s += codec_s(profile, cohort.num_members, cohort.min_cores)
+    if _is_computed_on_gpus(profile, world):
+        vectors_s /= GPU_SPEEDUP
+    cpu_s = FIRST_SYNC_OVERHEAD_S + vectors_s + core_wait_s(profile, cohort)
     if not world.has_only_gpus and not all(link.is_local for link in world.links):
         cpu_s += SENDING_S_PER_BYTE * profile.payloads[0].num_bytes
-    cpu_s += codec_s(profile, cohort.num_members, cohort.min_cores) + core_wait_s(profile, cohort)
     transfer_s = mean_s(transfer_times_s(profile, cohort))
     transfer_s += NUM_TALLIES * cohort.link_speed.latency_s
     if world.has_only_gpus:
@@ -116,6 +120,15 @@ def max_total_batch(world: World) -> float:
     if world.max_batch_factor is None:
         return math.inf
     return max(MIN_BATCH_LIMIT, world.max_batch_factor) * world.batch
+
+
+def _is_computed_on_gpus(profile: StrategyProfile, world: World) -> bool:
+    """Return whether all agents encode and average on their GPUs, as `RoundVectors` decides."""
+    if not world.has_only_gpus or world.main_agent or not profile.strategy.is_scaled:
+        return False
+    needed_bytes = GPU_ROUND_MEMORY_FACTOR * profile.shared_payload.num_bytes
+    has_room = all(needed_bytes <= (each.spare_bytes or 0) for each in world.devices)
+    return has_room and profile.strategy.codec is not None
 
 
 def _max_samples(cohort: Cohort) -> float:
