@@ -7,7 +7,7 @@ distributed, so one scale makes their signs unbiased, and the error has no prefe
 A packet holds a bfloat16 scale for each block, followed by the signs of whole blocks. The lowest
 bits of a scale select the block's rotation, so a packet can be decoded without a shared seed.
 
-Shape suffixes: N values of the update, K blocks, B values of a block, R rotations.
+Shape suffixes: N values of the update, K blocks, B values and Y bytes of a block, R rotations.
 """
 
 from __future__ import annotations
@@ -50,8 +50,6 @@ NUM_ROTATIONS = 128  # one for each mantissa of a bfloat16
 # a Hadamard row each contribute a factor of √BLOCK.
 SCALE_PER_NORM = math.sqrt(math.pi / 2) / BLOCK
 
-_rotations: dict[torch.device, tuple[Tensor, Tensor]] = {}
-
 
 @dataclass(frozen=True, repr=False)
 class RotatedSign(Codec):
@@ -80,14 +78,14 @@ class RotatedSign(Codec):
         scales_K = packed[: self.header_bytes(size)].view(bfloat16_dtype(delta_N))
         codes = packed[self.header_bytes(size) :].view(-1, CODE_BYTES)
         scratch = delta_N[:0].float()
+        tables = _tables_for(delta_N)
         for slab in slabs(delta_N, BLOCK):
             blocks_KB, scratch = as_blocks(delta_N[slab], BLOCK, scratch)
             blocks = _blocks_of(slab)
             peak_K = peaks(blocks_KB).clamp_min_(TINY)
             blocks_KB.div_(peak_K[:, None])  # so that their squares stay within float32
             scales_K[blocks] = blocks_KB.norm(dim=1).mul_(SCALE_PER_NORM).mul_(peak_K)
-            flips_KB, hadamard_BB = _rotation(scales_K[blocks])
-            rotated_KB = blocks_KB.mul_(flips_KB) @ hadamard_BB
+            rotated_KB = blocks_KB.mul_(tables.flips_of(scales_K[blocks])) @ tables.hadamard_BB
             codes[blocks] = pack_codes(rotated_KB.ge(0).flatten(), 1).view(-1, CODE_BYTES)
         raise_unless_finite(bool(scales_K.isfinite().all()), self)
         return packed
@@ -99,13 +97,11 @@ class RotatedSign(Codec):
         scales_K = from_bytes(packed[: self.header_bytes(size)], bfloat16_dtype(like_N))
         codes = packed[self.header_bytes(size) :].view(-1, CODE_BYTES)
         out_N = like_N.new_empty(size)
+        tables = _tables_for(like_N)
         for slab in slabs(like_N, BLOCK):
             blocks = _blocks_of(slab)
-            flips_KB, hadamard_BB = _rotation(scales_K[blocks])
-            bits_N = unpack_codes(codes[blocks].flatten(), 1, flips_KB.numel())
-            signs_KB = bits_N.view(-1, BLOCK).float().mul_(2).sub_(1)
-            # These sums are small integers, so every device computes exactly the same.
-            values_KB = flips_KB.mul_(signs_KB @ hadamard_BB).mul_(scales_K[blocks, None])
+            values_KB = tables.flips_of(scales_K[blocks]).mul_(scales_K[blocks, None])
+            values_KB.view(-1, CODE_BYTES, BITS_PER_BYTE).mul_(tables.rotate_signs(codes[blocks]))
             out_N[slab] = values_KB.flatten()[: slab.stop - slab.start]
         return out_N
 
@@ -140,17 +136,40 @@ def _blocks_of(values: slice) -> slice:
     return slice(values.start // BLOCK, math.ceil(values.stop / BLOCK))
 
 
-def _rotation(scales_K: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the random signs of these blocks as a new tensor, and the Hadamard matrix."""
-    if scales_K.device not in _rotations:
-        like = scales_K[:0].float()
-        hadamard_BB = like.new_ones((1, 1))
-        while len(hadamard_BB) < BLOCK:
-            hadamard_BB = hadamard_BB.kron(like.new_tensor([[1, 1], [1, -1]]))
+class _Tables:
+    """The constants of the rotations on one device."""
+
+    def __init__(self, like: Tensor) -> None:
+        self.hadamard_BB = like.new_ones((1, 1))
+        while len(self.hadamard_BB) < BLOCK:
+            self.hadamard_BB = self.hadamard_BB.kron(like.new_tensor([[1, 1], [1, -1]]))
         # A hash gives the same signs on all machines, unlike a random generator.
         digest = hashlib.shake_128(b"rotations").digest(NUM_ROTATIONS * BLOCK)
-        flips_RB = like.new_tensor([1 if byte % 2 else -1 for byte in digest]).view(-1, BLOCK)
-        _rotations[scales_K.device] = flips_RB, hadamard_BB
-    flips_RB, hadamard_BB = _rotations[scales_K.device]
-    choices_K = scales_K.view(scales_K[:0].short().dtype).int() & (NUM_ROTATIONS - 1)
-    return flips_RB.index_select(0, choices_K), hadamard_BB
+        self._flips_RB = like.new_tensor([1 if byte % 2 else -1 for byte in digest]).view(-1, BLOCK)
+        bits = unpack_codes(like.new_tensor(range(256)).byte(), 1, 256 * BITS_PER_BYTE)
+        signs = 2 * bits.view(256, BITS_PER_BYTE).float() - 1
+        self._rotated_bytes = (signs @ self.hadamard_BB[:BITS_PER_BYTE, :BITS_PER_BYTE]).float()
+
+    def flips_of(self, scales_K: Tensor) -> Tensor:
+        """Return the random signs that precede these blocks' Hadamard product, as a new tensor."""
+        choices_K = scales_K.view(scales_K[:0].short().dtype).int() & (NUM_ROTATIONS - 1)
+        return self._flips_RB.index_select(0, choices_K)
+
+    def rotate_signs(self, codes_KY: Tensor) -> Tensor:
+        """Multiply packed signs by the Hadamard matrix, into the shape (K, Y, 8).
+
+        The matrix is the Kronecker product of one within each byte, which is looked up, and one
+        across the bytes. All sums are small integers, so every device computes exactly the same.
+        """
+        within = self._rotated_bytes.index_select(0, codes_KY.T.flatten().int())
+        across = self.hadamard_BB[:CODE_BYTES, :CODE_BYTES] @ within.view(CODE_BYTES, -1)
+        return across.view(CODE_BYTES, -1, BITS_PER_BYTE).transpose(0, 1)
+
+
+_tables: dict[torch.device, _Tables] = {}
+
+
+def _tables_for(like: Tensor) -> _Tables:
+    if like.device not in _tables:
+        _tables[like.device] = _Tables(like[:0].float())
+    return _tables[like.device]
