@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import sys
 import threading
+import time
 from typing import Any
 
 import psutil
@@ -225,6 +228,50 @@ def test_a_collective_runs_in_the_background() -> None:
     client: Any = Client()
     transports: Any = SingleMember(client)
     assert BackgroundCollective(collective(3), transports, client.inbox).finish() == 3.0
+
+
+@pytest.fixture
+def one_core() -> Any:
+    cores, num_threads = os.sched_getaffinity(0), torch.get_num_threads()
+    os.sched_setaffinity(0, [min(cores)])
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(num_threads)
+    os.sched_setaffinity(0, cores)
+
+
+def occupy_core() -> None:
+    until_s = time.thread_time() + 0.05
+    while time.thread_time() < until_s:
+        torch.ones(1 << 16).sum()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads the statistics of Linux's scheduler")
+@pytest.mark.usefixtures("one_core")
+def test_a_report_names_the_time_that_an_exchange_takes_from_steps() -> None:
+    client: Any = Client()
+    execute = AgentEffectExecutor("a", client, SingleMember(client), lambda _: 0.0)  # type: ignore[arg-type]
+    may_end = threading.Event()
+
+    def exchange() -> Any:
+        while not may_end.is_set():
+            occupy_core()
+        yield effects.WallTime()
+
+    def reported_s(compute_s: float) -> float:
+        report = messages.RoundReport.model_construct(compute_s=compute_s)
+        execute(effects.SendMessage(report))
+        return float(client.sent[-1].sync_s)
+
+    handle = execute(effects.StartCollective(exchange()))
+    execute(effects.Compute(occupy_core, ()))
+    may_end.set()
+    execute(effects.FinishCollective(handle))
+    # The steps beside an exchange are in the next round's report, so the rest waits for that.
+    assert 0 < reported_s(compute_s=1e-6) < 1e-6
+    assert reported_s(compute_s=DEADLINE_S) > 0
+    execute(effects.Compute(occupy_core, ()))
+    assert reported_s(compute_s=DEADLINE_S) == 0
 
 
 def test_a_new_membership_aborts_a_background_collective() -> None:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.file_sender import FileSender
+from coterie.agents.runtime.step_delay import StepDelay
 from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
-from coterie.machine.compute.torch_device import best_device, device_time_s
-from coterie.machine.limits.resources import granted_cores
+from coterie.machine.compute.torch_device import device_time_s
 from coterie.machine.network.addresses import host_of, peer_endpoint, time_dials
 from coterie.transport.control.channel import ControlClient, Inbox, messages_before
 from coterie.transport.control.keys import JoinKey
@@ -211,11 +211,8 @@ class AgentEffectExecutor:
         self._transports = transports
         self._rest_s = rest_s
         self._reported_cpu_s = time.process_time()
-        # With more cores or a GPU, other threads hardly delay a step, and most of them compute it.
-        self._has_one_core = (
-            granted_cores() <= 1 == torch.get_num_threads() and best_device() == "cpu"
-        )
-        self._sync_s = 0.0
+        self._delay = StepDelay()
+        self._collectives = weakref.WeakSet[BackgroundCollective]()
 
     def __call__(self, effect: effects.Effect) -> Any:
         """Carry out an effect, and raise Aborted if a collective operation is aborted."""
@@ -236,8 +233,12 @@ class AgentEffectExecutor:
                 return self._client.inbox.get(0.0)
             case effects.WatchMessages(kind):
                 return lambda: self._client.inbox.has_message(kind)
+            case effects.ComputeMetrics(run, _):
+                return self._compute(run, is_limited=False)
             case effects.Compute(run, _):
-                return self._compute(run, is_limited=not isinstance(effect, effects.ComputeMetrics))
+                is_exchanging = any(each.ended_s is None for each in self._collectives)
+                with self._delay.measuring() if is_exchanging else nullcontext():
+                    return self._compute(run)
             case effects.AwaitUserLoop(run):
                 return run()
             case effects.ShareValue(key, value, when):
@@ -259,7 +260,7 @@ class AgentEffectExecutor:
         if not isinstance(message, RoundReport):
             return message
         before_s, self._reported_cpu_s = self._reported_cpu_s, time.process_time()
-        sync_s, self._sync_s = self._sync_s, 0.0
+        sync_s = self._delay.take_s(message.compute_s)
         return message.model_copy(
             update={"cpu_s": self._reported_cpu_s - before_s, "sync_s": sync_s}
         )
@@ -279,7 +280,9 @@ class AgentEffectExecutor:
             case effects.FormGroup(membership):
                 return self._transports.form_group(membership)
             case effects.StartCollective(collective):
-                return BackgroundCollective(collective, self._transports, self._client.inbox)
+                started = BackgroundCollective(collective, self._transports, self._client.inbox)
+                self._collectives.add(started)
+                return started
             case effects.FinishCollective(handle):
                 return handle.finish()
             case effects.AwaitCollective(handle, unless):
@@ -349,15 +352,11 @@ class AgentEffectExecutor:
         sums = self._transports.p2p_transport.stream_all_reduce()
         is_complete = True
         began_s = time.perf_counter()
-        process_s, thread_s = time.process_time(), time.thread_time()
         try:
-            value = self._compute(lambda: run(sums.add))
+            with self._delay.measuring():
+                value = self._compute(lambda: run(sums.add))
         finally:  # others have begun the same sums, even if this agent's computation failed
             computed_s = time.perf_counter() - began_s  # `_compute` has waited for the device
-            process_s, thread_s = time.process_time() - process_s, time.thread_time() - thread_s
-            # A script computes in another thread, whose time is not that of the exchange.
-            if self._has_one_core and process_s > thread_s > process_s / 2:
-                self._sync_s += computed_s * (1 - thread_s / process_s)
             try:
                 sums.finish()
             except Aborted:

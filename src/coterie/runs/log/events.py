@@ -868,7 +868,7 @@ class Work(Record, kind="work"):
     transfer_s: float = OPTIONAL
     """The further time in which it waited for samples from another machine."""
     sync_s: float = OPTIONAL
-    """The part of `compute_s` in which an exchange occupied the agent's only core."""
+    """The part of `compute_s` in which an exchange kept the agent's steps from the CPU."""
     excess_cost: float = OPTIONAL
     """The samples' work beyond that of average ones, in average samples."""
 

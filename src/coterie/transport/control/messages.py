@@ -309,7 +309,7 @@ class RoundReport(WireMessage):
     input_s: NonNegative = 0.0  # the part of `compute_s` in which the device waited for batches
     in_steps_s: NonNegative = 0.0  # the part of `exchange_s` that went into exchanges within steps
     transfer_s: NonNegative = 0.0  # further waits for samples, which `compute_s` leaves out
-    sync_s: NonNegative = 0.0  # the part of `compute_s` in which an exchange took the only core
+    sync_s: NonNegative = 0.0  # the part of `compute_s` in which an exchange took a step's core
     excess_cost: float = 0.0  # the samples' work beyond that of average ones, in average samples
     data_s: NonNegative | None = None  # to receive a sample; the other times do not include it
     keeps_samples: bool = False  # whether it can keep received samples for later epochs
