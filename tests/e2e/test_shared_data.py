@@ -106,6 +106,20 @@ def test_a_script_on_received_samples_equals_one_on_local_data(hosts):
     assert_equal_runs(hosts[0])
 
 
+def test_the_source_of_a_script_shares_the_imports_of_local_agents(hosts, tmp_path):
+    record = """
+import os
+with open(os.environ["PARENTS"], "a") as file:
+    print(os.getppid(), file=file)
+"""
+    for number, host in enumerate(hosts):
+        (host.folder / "mine.py").write_text(CODE + record)
+        host.env |= {"PARENTS": str(tmp_path / f"{number}.txt")}
+    finish(hosts, *EXACT, "--share-data", "train.py")
+    of_agent, of_source = (tmp_path / "0.txt").read_text().split()
+    assert of_source == of_agent
+
+
 @pytest.mark.parametrize(
     ("line", "remedy"),
     [

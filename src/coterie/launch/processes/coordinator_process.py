@@ -165,7 +165,7 @@ class CoordinatorProcess:
         self._parameter_server = ServerProcess(
             run_folder, endpoint, launcher_pid, fork_server=fork_server
         )
-        self._data_source = DataSourceProcess(run_folder, None if self.job.script else fork_server)
+        self._data_source = DataSourceProcess(run_folder, fork_server)
         self._connections = AgentConnections(
             self._control_server, self.coordinator.run, self._recorder.log
         )
