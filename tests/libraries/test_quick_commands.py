@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from typer.testing import CliRunner
 
 from coterie.cli import app
-from coterie.config.language_model import LoraSpec
+from coterie.config.language_model import MODEL_VERSION, LoraSpec
 from coterie.data.pretrained.weights import ModelSource
 from coterie.llm.generation import plain_engine
 from coterie.llm.generation.engine import Engine
@@ -48,6 +48,7 @@ def records(tmp_path, monkeypatch):
 def test_a_probe_is_repeated_if_anything_that_it_depends_on_has_changed(records, monkeypatch):
     first = count(SOURCE)
     assert count(replace(SOURCE, revision="other weights"), rank=1) == first
+    assert count(replace(SOURCE, model_version=MODEL_VERSION)) == first  # as a run pins it
     others = [
         count(SOURCE, 2),
         count(replace(SOURCE, model_version=1)),

@@ -15,6 +15,7 @@ import torch
 from pydantic import TypeAdapter
 
 import coterie
+from coterie.config.language_model import MODEL_VERSION
 from coterie.data.pretrained.weights import ModelSource
 from coterie.llm.quantization.quantized import quantization_of
 from coterie.machine.dependencies.signatures import signature_of
@@ -38,7 +39,8 @@ def remembered[Probe: Callable[..., Any]](probe: Probe) -> Probe:
             return probe(source, *arguments, **options)
         call = signature_of(probe).bind(source, *arguments, **options)
         call.apply_defaults()
-        model = json.dumps(source.config, default=repr), source.model_version
+        # A job has no version until its run starts, which must not repeat the command's probes.
+        model = json.dumps(source.config, default=repr), source.model_version or MODEL_VERSION
         key = probe.__module__, probe.__name__, model, call.args[1:], _installed_code()
         path = folder / f"{digest(repr(key))}{SUFFIX}"
         kind = TypeAdapter[Any](get_type_hints(probe)["return"])
