@@ -211,10 +211,15 @@ class DenseUpdate(_SlabUpdate):
 
     def encode(self, has_steps: bool) -> bool:
         def subtract(where: slice) -> None:
-            self._payload[where] = self._global_N[where] - self._sent_N[where]
+            global_S, sent_S = self._global_N[where], self._sent_N[where]
+            update_S = self._payload[where]
+            if global_S.is_cpu:
+                torch.sub(global_S, sent_S, out=update_S)
+            else:
+                update_S.copy_(global_S - sent_S)
+            self._sizes.append(largest_value(update_S))  # while the slab is in the cache
 
         self._for_slabs(subtract, self._layout.size if has_steps else 0)
-        self._sizes = [largest_value(self._payload)] if has_steps else []
         return all(map(math.isfinite, self._sizes))
 
     def average(self, weights: Mapping[str, float]) -> Collective[None]:
