@@ -48,6 +48,18 @@ def test_one_agent_would_need_fewer_samples_than_an_approximate_plan():
     assert alone_s(1.0, 0.5) == pytest.approx(30)
 
 
+def test_one_agent_would_neither_start_a_coordinator_nor_wait_for_an_exchange():
+    devices = [{"name": name, "overhead_s": 0.0, "per_sample_s": 0.01} for name in "ab"]
+    plan = {"world": {"batch": 20, "devices": devices}, "chosen": {"strategy": "all-reduce"}}
+    work = {"kind": "work", "last_round": 1, "num_steps": 100, "num_samples": 1000}
+    work |= {"compute_s": 14, "sync_s": 4, "exchange_s": 0}
+    events = [{"kind": "run", "prepared_s": 9, "group_s": 6}, {"kind": "decision", **plan}]
+    events += [work | {"member": name} for name in "ab"]
+    account = TimeAccount([event | {"time_s": 9} for event in events])
+    assert account.alone() == ("a", pytest.approx(3 + 20))
+    assert account.total_s == 9
+
+
 @pytest.mark.parametrize(
     ("used", "total_s", "expected"),
     [("xxy", 15, None), ("xxy", 60, 0.5), ("xyy", 15, 2.0), ("", 15, 2.0)],

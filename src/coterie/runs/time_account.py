@@ -38,8 +38,9 @@ class TimeAccount:
             self._add(event)
 
     def _begin(self, run: Event) -> None:
-        self._prepared_s: float = run.get("prepared_s", 0.0)
-        self._began_s = self._worked_s = self._now_s = run["time_s"] - self._prepared_s
+        prepared_s: float = run.get("prepared_s", 0.0)
+        self._began_s = self._worked_s = self._now_s = run["time_s"] - prepared_s
+        self._prepared_alone_s: float = prepared_s - run.get("group_s", 0.0)
         self._closing_s = self._pauses_s = self._compared_s = 0.0
         self._sums = defaultdict[str, defaultdict[str, float]](lambda: defaultdict(float))
         self._exchanges_s = defaultdict[tuple[int, int], dict[str, float]](dict)
@@ -145,7 +146,7 @@ class TimeAccount:
             each.get("alone_s", each["seconds"]) * step_s / steps_s.get(each["member"], step_s)
             for each in filter(None, (*scores, last))
         )
-        fixed_s = self._prepared_s + self._compared_s
+        fixed_s = self._prepared_alone_s + self._compared_s
         return fastest, fixed_s + num_samples / self._batch * step_s + evaluation_s
 
     def add_gain(self, summary: Summary, devices: Mapping[str, object]) -> None:

@@ -46,7 +46,7 @@ from coterie.launch.processes.script_exits import (
     show_late_output,
     warn_of_late_errors,
 )
-from coterie.launch.start.command_clock import command_age_s
+from coterie.launch.start.command_clock import command_age_s, group_age_s
 from coterie.launch.start.run_keys import load_or_make_keys, remove_keys
 from coterie.launch.start.starting_point import read_first_weights
 from coterie.machine.limits.resources import granted_cores, memory_available_bytes
@@ -317,6 +317,8 @@ class CoordinatorProcess:
         endpoint = self._control_server.endpoint
         start = _start_event(run, self._run_folder, endpoint, self._resume is not None)
         start.prepared_s = 0.0 if run.is_auto_resumed else command_age_s()
+        if group_s := min(start.prepared_s, group_age_s()):
+            start.group_s = group_s
         if self.job.agents.remote:
             start.offers = self._offer.describe()
         self._recorder.start(start, self._resume, self.skipped_warning)

@@ -32,6 +32,7 @@ from coterie.launch.result import RunResult
 from coterie.launch.split.split_choice import is_split
 from coterie.launch.start.caller_requests import CallerRequests, callers_functions, check_offered
 from coterie.launch.start.changed_scores import comparable_scores
+from coterie.launch.start.command_clock import note_group_start
 from coterie.launch.start.coordinator_supervisor import supervise_run
 from coterie.launch.start.earlier_split import earlier_split, recording_split
 from coterie.launch.start.early_imports import fork_server_for, stop_fork_server, stop_split_standby
@@ -125,6 +126,7 @@ def launch(
             return supervise_run(run_folder, resume, show, is_split=True, requests=requests)
         stop_split_standby()
         if not is_in_process(job):
+            note_group_start()
             with fork_server_for(job) as server:
                 return supervise_run(run_folder, resume, trackers.watching(show), server)
         stop_fork_server()

@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from coterie.launch.start.command_clock import note_group_start
 from coterie.machine.limits.resources import granted_cores
 from coterie.machine.processes.fork_client import ForkServer
 from coterie.machine.processes.python_command import module_command
@@ -70,6 +71,7 @@ def fork_server_for(job: Job) -> AbstractContextManager[ForkServer | None]:
     if job.engine.kind != "local" or job.agents.local == 0 or is_single:
         stop_fork_server()
         return nullcontext()
+    note_group_start()  # Without a spare core, the server's imports delay everything else.
     return fork_server(*workload_of(job))
 
 

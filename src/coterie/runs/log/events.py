@@ -91,6 +91,8 @@ class Run(Record, kind="run"):
     """The address of the server, in the log of a server."""
     prepared_s: float = OPTIONAL
     """The time from the start of `coterie train` or `coterie finetune` until this event."""
+    group_s: float = OPTIONAL
+    """The part of `prepared_s` in which the processes of a group were starting."""
     format_version: int = OPTIONAL
     """The version of the run folder's format, from version 5 on."""
 
