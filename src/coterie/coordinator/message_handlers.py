@@ -18,6 +18,7 @@ from coterie.coordinator.admission import (
 )
 from coterie.coordinator.decisions.guesses import with_memory_share
 from coterie.coordinator.decisions.measurements import record_report
+from coterie.coordinator.decisions.outlier_members import record_slopes
 from coterie.coordinator.decisions.prediction_errors import record_fluctuation
 from coterie.coordinator.failure_text import failure_text
 from coterie.coordinator.main_process import release_output
@@ -103,6 +104,8 @@ def _handle_reply(run: Run, name: str, message: Any) -> None:
             _handle_round_aborted(run.membership, name, message, run.now_s)
         case messages.RoundSkipped():
             _handle_round_skipped(run, name, message)
+        case messages.GradientsChecked():
+            record_slopes(run, name, message)
         case messages.Scores():
             handle_scores(run, name, message)
         case messages.StateCopied():

@@ -60,6 +60,7 @@ from coterie.tasks.unstored_weights import check_resumed, summarize_unstored
 from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
+from coterie.training.gradient_check import GradientCheck, measure_slope
 from coterie.training.loss_scale import LossScale
 from coterie.training.optimizer_settings import SETTINGS_KEY, describe_settings, keeping_changes
 from coterie.training.optimizer_state import (
@@ -179,8 +180,9 @@ class ModelLearner:
         self.batch_weight: float | None = None  # the last loss's divisor, if it is not samples
         self.stated_weight: float | None = None  # the sum of these since it was last reset
         self.observe_gradient: Callable[[], None] | None = None  # in each local step
-        self.records_gradient_norms = False
+        self.is_judged = False  # whether a group compares its gradients with those of others
         self.gradient_norms = deque[tuple[Tensor, float]](maxlen=MAX_GRADIENT_NORMS)  # with weights
+        self.gradient_check = GradientCheck()
         self._loss_scale = LossScale()
         self._rare_features = RareFeatures()
         self._stages: dict[tuple[str, ...], tuple[Stage, ...]] = {}
@@ -425,7 +427,7 @@ class ModelLearner:
             self.keras_parts.restore_penalties(self.trained.scale_gradients(gradient_scales or {}))
             if self.observe_gradient is not None:
                 self.observe_gradient()
-            if self.records_gradient_norms:
+            if self.is_judged:
                 norm = total_norm(p.grad for p in self.trained.parameters if p.grad is not None)
                 weight = batch.size if self.batch_weight is None else self.batch_weight
                 self.gradient_norms.append((norm, weight))
@@ -579,9 +581,31 @@ class ModelLearner:
         restore = None
         if self.accumulating_task is not None:
             restore = saved_random_state()
-        return with_less_memory(
+        rewind = saved_random_state() if self._is_check_due() else None
+        loss = with_less_memory(
             lambda: self._task_gradient(batch), lambda: self._use_less_memory(batch, restore)
         )
+        if rewind is not None:
+            repeat = functools.partial(self._repeat_loss, batch, rewind)
+            self.gradient_check.add(measure_slope(self.model, loss, repeat))
+        return loss
+
+    def _is_check_due(self) -> bool:
+        # The task of a stream carries a state from one batch to the next.
+        if not (self.is_judged and self.gradient_check.count_step()):
+            return False
+        return not isinstance(self.sample_order, SequentialOrder)
+
+    def _repeat_loss(self, batch: Batch, rewind_draws: Callable[[], None]) -> float:
+        """Compute a batch's loss again. Without gradients, a compiled model would compile anew."""
+        rewind_draws()
+        if self.accumulating_task is not None:
+            losses = self.accumulating_task.partial_losses(self.model, batch)
+        elif self.batch_parts.max_samples is not None:
+            losses = self.batch_parts.partial_losses(batch)
+        else:
+            losses = iter([self.keras_parts.total_loss(self.task.loss(self.model, batch))])
+        return sum(map(float, map(Tensor.detach, losses)))
 
     def _use_less_memory(self, batch: Batch, restore_draws: Callable[[], None] | None) -> bool:
         """Discard a pass that ran out of memory, and return whether another one may fit."""

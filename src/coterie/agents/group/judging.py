@@ -25,6 +25,7 @@ from coterie.training.outliers import (
     largest_value,
     total_norm,
 )
+from coterie.transport.control.messages import GradientsChecked
 
 WEIGHTED_MEANS = (Reduce(), Reduce(transport="server"))
 MIN_JUDGED_STEPS = 8  # A round with this many local steps can afford a round trip.
@@ -75,6 +76,14 @@ def find_outliers(
     work.is_judged = True
     history.add_mean(mean)
     return verdict if min(verdict.factors) < 1 else None
+
+
+def report_slopes(member: GroupMember) -> EffectGenerator[None]:
+    """Report new gradient checks at once, so that a faulty agent is stopped within its round."""
+    check = member.learner.gradient_check
+    if check.slopes:
+        slopes, check.slopes = tuple(check.slopes), []
+        yield effects.SendMessage(GradientsChecked(slopes=slopes))
 
 
 def update_parts(member: GroupMember, own: Contribution, like_K: Tensor | None = None) -> Parts:

@@ -36,6 +36,7 @@ from coterie.agents.runtime.best_sender import BestSender
 from coterie.agents.runtime.file_sender import FileSender
 from coterie.errors import Aborted, CoterieError, TrainingError
 from coterie.leases import Lease
+from coterie.planner.cost.member_trust import OPPOSED_COSINE, UpdateNorms
 from coterie.sync import fragments
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
@@ -487,6 +488,9 @@ class GroupMember:
             input_s = self.learner.inputs.take_waited_s() if self.times_input else 0.0
             message = message.model_copy(update={"learning_rate": rate, "input_s": input_s})
             self.sent_reports.append(message)
+            if message.norms:
+                cosine = UpdateNorms(*message.norms).cosine_with_others
+                self.learner.gradient_check.is_opposed = cosine < OPPOSED_COSINE
             yield effects.SendMessage(message.as_sent_by(self.name))
         yield from self.send_remarks()
 

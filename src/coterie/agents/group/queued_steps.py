@@ -6,6 +6,7 @@ import math
 from functools import partial
 from typing import Any, cast
 
+from coterie.agents.group.judging import report_slopes
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.timed_state import StepQueue, TakenStep
 from coterie.agents.runtime import effects
@@ -117,5 +118,6 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
     queue.batches.popleft()
     queue.taken.append(step)
     queue.unreported.append(step)
+    yield from report_slopes(member)
     if ends_lease:
         yield effects.SendMessage(queue.finish_lease())

@@ -121,7 +121,7 @@ def handle_interrupt(member: GroupMember) -> effects.EffectGenerator[bool]:
 def join_group(member: GroupMember, membership: Membership) -> effects.EffectGenerator[None]:
     """Build the group of a membership, and reach a common state with its agents."""
     member.membership = membership
-    member.learner.records_gradient_norms = member.judges_updates
+    member.learner.is_judged = member.judges_updates
     if member.file_sender.open_offers():
         yield effects.SendInBackground(member.file_sender.open_offers)
     yield from member.send_best_weights()  # no copy of its state may follow

@@ -673,6 +673,7 @@ def finish_round(member: GroupMember, work: RoundWork, began_s: float) -> Effect
     report.add_round(work, member.cohort)
     if member.judges_updates:
         member.size_history.num_steps += work.num_steps
+        yield from judging.report_slopes(member)
     yield from _record_verdict(member, work)
     if work.round == member.digest_round:
         report.digest = member.digest()

@@ -23,11 +23,15 @@ from coterie.planner.cost.member_trust import (
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.partition.batch_shares import batch_capacity
 from coterie.runs.log import events
-from coterie.transport.control.messages import RoundReport
+from coterie.transport.control.messages import GradientsChecked, RoundReport, Stop
 
 FIRST_WAIT_S = 60.0  # until an excluded agent is retried; doubles each time
 FIRST_REPROBE_S = 3.0  # until an idle agent is timed again; doubles each time
 PROBATION_TRUST = 1 / 4  # the weight of a readmitted agent until it has reported enough
+WRONG_SIGN = (
+    "Its gradients have the wrong sign, unlike those of the other agents. Check the device and "
+    "the libraries of that machine."
+)
 
 
 def record_norms(run: Run, name: str, report: RoundReport) -> None:
@@ -47,6 +51,15 @@ def record_norms(run: Run, name: str, report: RoundReport) -> None:
     norms = UpdateNorms(own_sq, agreed_sq, dot_product, *values[3:])
     num_local_steps = math.inf if report.trained is None else report.num_steps
     measurements.update_stats.setdefault(name, UpdateStats()).add(norms, num_local_steps)
+
+
+def record_slopes(run: Run, name: str, message: GradientsChecked) -> None:
+    """Record an agent's gradient checks, and stop any agent whose gradients have the wrong sign."""
+    for slope in message.slopes:
+        run.measurements.slopes.add(name, slope)
+    for faulty in run.measurements.slopes.pop_reversed(run.membership.group.members):
+        run.outbox.log(events.Offence(member=faulty, reason=WRONG_SIGN))
+        run.outbox.send(faulty, Stop(reason=WRONG_SIGN, at_once=True))
 
 
 def update_trust(run: Run) -> str:

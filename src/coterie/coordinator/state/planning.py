@@ -13,6 +13,7 @@ from coterie.planner.cost.round_errors import FluctuationMeter, PredictionErrors
 from coterie.planner.cost.speed_update import OnlineRegression
 from coterie.planner.cost.statistical_efficiency import EfficiencyTracker
 from coterie.planner.cost.throughput import MemberTimings, Throughput, ThroughputMeter
+from coterie.sync.gradient_slopes import GradientSlopes
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.types import Layout
@@ -124,6 +125,7 @@ class Measurements:
         self.bandit = Bandit()  # results of strategy trials
         self.total_trial_s = 0.0
         self.update_stats: dict[str, UpdateStats] = {}  # by member: deviation from the others
+        self.slopes = GradientSlopes()
         # The statistical efficiency of strategies, from the losses.
         self.efficiency = EfficiencyTracker()
         self.drift = DriftMeter()

@@ -3,6 +3,9 @@
 Two statistics identify a faulty agent, regardless of its batch share and gradient noise. The first
 is the norm of its update relative to the median, corrected for its batch size. The second is its
 alignment, the dot product with the mean of the other updates, which is negative if it opposes them.
+
+The alignment is noisy, so it takes many updates to name an agent. An opposed agent therefore also
+checks its gradient against its own loss, which takes three steps. See `training.gradient_check`.
 """
 
 from __future__ import annotations
@@ -35,6 +38,19 @@ class UpdateNorms:
     num_samples: float  # in the member's update
     weight_fraction: float  # of the total weight
 
+    @property
+    def alignment(self) -> float:
+        """The dot product with the others' part of the aggregate."""
+        return self.dot_product - self.weight_fraction * self.own_sq
+
+    @property
+    def cosine_with_others(self) -> float:
+        """The cosine with the mean of the other updates."""
+        weight = self.weight_fraction
+        others_sq = self.agreed_sq - 2 * weight * self.dot_product + weight * weight * self.own_sq
+        product = math.sqrt(self.own_sq * max(0.0, others_sq))
+        return self.alignment / product if product > 0 else 0.0
+
 
 @dataclass
 class Exclusion:
@@ -63,15 +79,11 @@ class UpdateStats:
         norm_product = math.sqrt(norms.own_sq * norms.agreed_sq)
         self.cosine = norms.dot_product / norm_product if norm_product > 0 else 0.0
         self.norm_ratio = math.sqrt(norms.own_sq / norms.agreed_sq) if norms.agreed_sq > 0 else 0.0
-        weight = norms.weight_fraction
-        alignment = norms.dot_product - weight * norms.own_sq
-        others_sq = norms.agreed_sq - 2 * weight * norms.dot_product + weight**2 * norms.own_sq
-        product = math.sqrt(norms.own_sq * max(0.0, others_sq))
-        cosine = alignment / product if product > 0 else 0.0
+        cosine = norms.cosine_with_others
         self._num_skipped_steps += num_local_steps
         if self._num_skipped_steps >= MIN_INDEPENDENT_STEPS or cosine < REVERSED_COSINE:
             self._num_skipped_steps = 0.0
-            self._alignments.append(alignment)
+            self._alignments.append(norms.alignment)
             self._cosines.append(cosine)
 
     @property

@@ -378,6 +378,13 @@ class RoundSkipped(WireMessage):
     num_in_a_row: Count
 
 
+class GradientsChecked(WireMessage):
+    """The agent has compared gradients with its own loss. A right gradient has a slope of 1."""
+
+    kind: Literal["gradients-checked"] = "gradients-checked"
+    slopes: tuple[float, ...]
+
+
 class Rejection(WireMessage):
     """The parameter server rejected what an agent sent."""
 
@@ -833,7 +840,7 @@ AgentMessage = Annotated[
     Hello | TaskReady | JobRefused | Heartbeat | StepProfile | HostReachability | LinkMeasurements
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
-    | WeightsUsed | RoundsHeld
+    | WeightsUsed | RoundsHeld | GradientsChecked
     | RestartNeeded | ChangedVariables | StepLoss | MovePrepared | ScriptBarriers
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
     | FileOffer | CodeRaised | EpochOrder | BatchDivision | ChunksHeld,

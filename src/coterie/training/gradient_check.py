@@ -1,0 +1,105 @@
+"""Tests an agent's gradient against its own loss, which reveals a wrong sign without any noise.
+
+Updates that oppose each other do not show which agent is wrong, or that any is. The agent therefore
+moves its weights a little along the gradient, and computes the loss of the same batch again. The
+*slope* is the rise of the loss divided by the rise that the gradient predicts, and is about 1.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor, nn
+
+from coterie.machine.compute.torch_device import fork_random_state, is_out_of_memory
+from coterie.sync.gradient_slopes import MAX_REVERSED_SLOPE, NUM_DECISIVE_SLOPES
+from coterie.training.outliers import total_norm
+
+# A check costs a forward pass, which is about a third of a step.
+USUAL_INTERVAL_STEPS, OPPOSED_INTERVAL_STEPS = 64, 8
+RISE = 0.02  # of the loss: more than rounding, and too little for the curvature to matter
+MAX_COPIED_VALUES = 1 << 24  # of the weights, and of the buffers
+
+
+class GradientCheck:
+    """Decides which steps are checked, and collects their slopes."""
+
+    def __init__(self) -> None:
+        self.is_opposed = False  # whether the last reported update opposed the others'
+        self.slopes: list[float] = []  # that have not been reported
+        self._num_checks = 0
+        self._num_reversed = 0  # in a row
+        self._num_unchecked_steps = 0
+
+    def count_step(self) -> bool:
+        """Count a step, and return whether it is to be checked."""
+        self._num_unchecked_steps += 1
+        if self._num_checks < NUM_DECISIVE_SLOPES or 0 < self._num_reversed < NUM_DECISIVE_SLOPES:
+            return True
+        interval = OPPOSED_INTERVAL_STEPS if self.is_opposed else USUAL_INTERVAL_STEPS
+        return self._num_unchecked_steps >= interval
+
+    def add(self, slope: float) -> None:
+        """Record a check. A slope that is not finite says nothing."""
+        self._num_checks += 1
+        self._num_unchecked_steps = 0
+        self._num_reversed = self._num_reversed + 1 if slope < MAX_REVERSED_SLOPE else 0
+        if math.isfinite(slope):
+            self.slopes.append(slope)
+
+
+def measure_slope(model: nn.Module, loss: float, compute_loss: Callable[[], float]) -> float:
+    """Return the slope of the gradient in a model's parameters, or NaN if it cannot be measured.
+
+    The step goes uphill, so that a convex loss cannot make a right gradient look reversed.
+
+    >>> model = nn.Linear(1, 1, bias=False)
+    >>> (loss := model.weight.square().sum()).backward()
+    >>> round(measure_slope(model, loss.item(), lambda: model.weight.square().item()), 1)
+    1.0
+    """
+    with_gradient = (p for p in model.parameters() if p.grad is not None and not p.grad.is_sparse)
+    pairs = [(p, p.grad) for p in _copyable(with_gradient) if p.grad is not None]
+    square = float(total_norm(gradient for _, gradient in pairs)) ** 2
+    if not (loss and 0 < square < math.inf):
+        return math.nan
+    rise = RISE * abs(loss)
+    try:
+        with _restoring(model, [parameter for parameter, _ in pairs]), fork_random_state():
+            for parameter, gradient in pairs:
+                parameter.detach().add_(gradient * (rise / square))
+            return (compute_loss() - loss) / rise
+    except Exception as error:
+        if not is_out_of_memory(error):
+            raise
+        return math.nan
+
+
+def _copyable(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
+    num_values = 0
+    for tensor in tensors:
+        if tensor.layout == torch.strided and num_values + tensor.numel() <= MAX_COPIED_VALUES:
+            num_values += tensor.numel()
+            yield tensor
+
+
+@contextmanager
+def _restoring(model: nn.Module, parameters: list[Tensor]) -> Iterator[None]:
+    """Restore these parameters, and the buffers and attributes that a forward pass changes."""
+    modules = [(m, dict(vars(m)), dict(m.named_buffers(recurse=False))) for m in model.modules()]
+    tensors = [*parameters, *_copyable(sorted(model.buffers(), key=Tensor.numel))]
+    copies = [each.detach().clone() for each in tensors]
+    try:
+        yield
+    finally:
+        for module, attributes, buffers in modules:
+            vars(module).update(attributes)
+            for name, buffer in buffers.items():
+                if getattr(module, name) is not buffer:
+                    setattr(module, name, buffer)
+        for tensor, copy in zip(tensors, copies, strict=True):
+            if tensor.shape == copy.shape and not tensor.equal(copy):  # Constants may be read-only.
+                tensor.detach().copy_(copy)
