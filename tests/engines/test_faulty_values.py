@@ -13,6 +13,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from coterie.agents.group.member import GroupMember
+from coterie.coordinator.rounds.divergence import restore_divergence
+from coterie.coordinator.state.loss_watch import LossWatch
 from coterie.engines.simulation.simulation import Simulation
 from coterie.planner.cost.drift import DriftMeter
 from coterie.runs.log.audit import audit
@@ -244,6 +246,18 @@ def test_a_group_that_does_not_recover_goes_back(strategy):
 
 @pytest.mark.slow
 def test_a_run_that_ends_diverged_fails():
-    run, _ = train("all-reduce", "too fast", "a")
+    run, events = train("all-reduce", "too fast", "a")
     assert "Lower the learning rate" in run.failure
     assert not run.is_model_lost
+
+    limit, run.progress.loss_watch = run.progress.loss_watch.limit, LossWatch()
+    restore_divergence(run, [each for each in events if each["kind"] == "agreed"])
+    assert run.progress.loss_watch.limit == limit  # The first loss after a resume is no standard.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(8)"])
+def test_a_run_that_has_diverged_before_its_first_report_fails(strategy):
+    """The steps are so fast that a report covers many of them."""
+    run, _ = train(strategy, "too fast", "ab", (1e-3,))
+    assert "Training has diverged" in run.failure

@@ -27,6 +27,10 @@ from coterie.world import Option, World
 
 MIN_EXPLAINED_WAITING = 0.005
 MAX_LISTED_PAIRS = 3
+UNMEASURED_LOCAL_STEPS = (
+    "Local steps are not used, because only timed rounds measure their cost in quality. To accept "
+    "a higher loss, set trade_quality=true."
+)
 
 
 def reasons(
@@ -74,10 +78,7 @@ def _explain_limits(world: World, strategy: Strategy) -> Iterator[str]:
     if not can_measure and (world.trades_quality or strategy.has_local_steps):
         return
     if world.cut_off or not world.allows_timed:
-        yield (
-            "Local steps are not used, because only timed rounds measure their cost in quality. To "
-            "accept a higher loss, set trade_quality=true."
-        )
+        yield UNMEASURED_LOCAL_STEPS
     elif not world.can_scale_steps:
         yield "Local steps are not used, because they keep the quality only with SGD and Adam."
     elif is_drift_binding(world):

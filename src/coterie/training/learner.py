@@ -182,6 +182,7 @@ class ModelLearner:
         self.observe_gradient: Callable[[], None] | None = None  # in each local step
         self.is_judged = False  # whether a group compares its gradients with those of others
         self.gradient_norms = deque[tuple[Tensor, float]](maxlen=MAX_GRADIENT_NORMS)  # with weights
+        self.first_loss: float | None = None  # of this learner's first batch
         self.gradient_check = GradientCheck()
         self._loss_scale = LossScale()
         self._rare_features = RareFeatures()
@@ -243,6 +244,7 @@ class ModelLearner:
             shapes=self._first_layout.shapes,
             num_train=self.sample_order.num_train,
             needs_closure=self.needs_closure,
+            collects_samples=self.collector is not None,
             rates_fall=getattr(self.optimizer, "rates_fall", False),
             can_scale_steps=can_scale_steps(self.optimizer),
             schedule_follows=followed_by(self.scheduler),
@@ -571,7 +573,7 @@ class ModelLearner:
             loss_value = self.setup.user_loop.compute_gradient(batch.data, self.data_epoch)
             self.follow_script()
             self.batch_weight = self.setup.user_loop.weight
-            return loss_value
+            return self._note_loss(loss_value)
         self.batch_weight = None
         if self._weighted_task is not None:
             self.batch_weight = self._weighted_task.weight(self.model, batch)
@@ -588,6 +590,11 @@ class ModelLearner:
         if rewind is not None:
             repeat = functools.partial(self._repeat_loss, batch, rewind)
             self.gradient_check.add(measure_slope(self.model, loss, repeat))
+        return self._note_loss(loss)
+
+    def _note_loss(self, loss: float) -> float:
+        if self.first_loss is None:
+            self.first_loss = loss
         return loss
 
     def _is_check_due(self) -> bool:

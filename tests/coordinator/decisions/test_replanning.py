@@ -193,12 +193,35 @@ def test_expensive_synchronisations_increase_local_steps(harness):
     assert h.run.planning.plan.shares.keys() == {"a", "b", "c"}
 
 
-def test_an_optimizer_with_a_closure_uses_local_steps(harness):
-    h = harness(2, strategy="auto")
+def with_closure(harness, collects_samples=False, **settings):
+    h = harness(2, strategy="auto", until=ENDLESS, **settings)
     for name in "ab":
         h.send_hello(name)
-        h.send(name, h.task_ready(needs_closure=name == "b"))
+        ready = h.task_ready(needs_closure=True)
+        h.send(name, ready.model_copy(update={"collects_samples": collects_samples}))
     h.run_until_sent(messages.Block)
+    return h
+
+
+def test_an_optimizer_with_a_closure_trains_on_one_agent_at_a_time(harness):
+    h = with_closure(harness)
+    h.run_until(lambda: h.now_s > 10)
+    (first,) = h.run.planning.plan.shares
+    assert "trade_quality" in " ".join(h.run.planning.decisions[0].reasons)
+    h.kill(first)
+    h.run_until(lambda: first not in h.run.planning.plan.shares)
+    assert {len(each.chosen.shares) for each in h.run.planning.decisions} == {1}
+
+
+def test_an_optimizer_with_a_closure_refuses_to_use_all_agents_unasked(harness):
+    with pytest.raises(AssertionError, match="set trade_quality=true"):
+        with_closure(harness, agents={"use_all": True})
+
+
+@pytest.mark.parametrize("given", [{"trade_quality": True}, {"collects_samples": True}])
+def test_an_optimizer_with_a_closure_may_use_local_steps(harness, given):
+    h = with_closure(harness, **given)
+    assert len(h.run.planning.plan.shares) == 2
     assert h.run.planning.strategy.has_local_steps
     assert all(s.has_local_steps for s in usable_strategies(h.run))
 

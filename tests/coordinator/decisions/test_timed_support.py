@@ -39,6 +39,21 @@ def test_some_jobs_never_get_timed_rounds(harness, settings):
     assert sum(planning.plan.shares.values()) == BATCH
 
 
+@pytest.mark.parametrize(
+    ("settings", "has_effect"),
+    [
+        ({}, True),
+        ({"exact": True}, False),
+        ({"strategy": "all-reduce"}, False),
+        (SCRIPT_JOB | {"strategy": "auto", "exact": True}, False),
+    ],
+)
+def test_trade_quality_is_suggested_only_if_it_has_an_effect(harness, settings, has_effect):
+    h = harness(**{"strategy": "auto"} | settings).connect()
+    h.run_until(lambda: h.run.planning.plan)
+    assert ("trade_quality" in str(h.events_of("decision")[0]["reasons"])) == has_effect
+
+
 def test_a_higher_loss_of_fixed_rounds_is_announced_once(harness):
     h = harness(
         trade_quality=True,

@@ -385,7 +385,7 @@ def test_an_optimizer_with_a_closure_takes_local_steps(batch: int) -> None:
     def lbfgs(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
         return torch.optim.LBFGS(parameters, lr=0.1, max_iter=2)
 
-    made = job(strategy="auto", until={"epochs": 2.0}, batch=batch)
+    made = job(strategy="auto", until={"epochs": 2.0}, batch=batch, trade_quality=True)
     outcome = simulate(made, setup(lbfgs), replace(world(), batch=batch))
     assert "Every" in outcome.summary["strategy"]
     assert all_equal(vectors(outcome))

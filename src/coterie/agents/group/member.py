@@ -140,6 +140,7 @@ class GroupMember:
     digest_round: int = 0  # after this round, all agents report a digest of their parameters
     sends_sketch: bool = False  # whether they add a sketch to it
     realign_s: float = 0.0  # see RoundReport
+    has_sent_first_loss: bool = False
     report_rounds: set[int] = field(default_factory=set)  # after each, all agents report
     get_granted_cores: Callable[[], float | None] = lambda: None
     get_waiting_orders: Callable[[], Sequence[Any]] = tuple  # that have arrived, but are not read
@@ -487,6 +488,9 @@ class GroupMember:
             rate = learning_rate_of(self.learner.optimizer)
             input_s = self.learner.inputs.take_waited_s() if self.times_input else 0.0
             message = message.model_copy(update={"learning_rate": rate, "input_s": input_s})
+            if message.num_samples and not self.has_sent_first_loss:
+                self.has_sent_first_loss = True
+                message = message.model_copy(update={"first_loss": self.learner.first_loss})
             self.sent_reports.append(message)
             if message.norms:
                 cosine = UpdateNorms(*message.norms).cosine_with_others

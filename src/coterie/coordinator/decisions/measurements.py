@@ -58,7 +58,7 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
         run.progress.learning_rate = report.learning_rate
         run.measurements.efficiency.add_loss(report.loss, report.num_samples)
         if _watches_loss(run):
-            run.progress.loss_watch.add(report.loss, run.progress.ledger.num_steps)
+            _watch_loss(run, report)
     if name in run.membership.members:
         run.membership.members[name].data_s = report.data_s
         run.membership.members[name].keeps_samples = report.keeps_samples
@@ -93,6 +93,17 @@ def _watches_loss(run: Run) -> bool:
     if run.job.script is None or run.progress.loss_watch.limit < math.inf:
         return run.has_plain_loss
     return run.has_plain_loss and len(run.membership.group.members) > 1
+
+
+def _watch_loss(run: Run, report: RoundReport) -> None:
+    watch, step = run.progress.loss_watch, run.progress.ledger.num_steps
+    first_loss = report.loss
+    if report.first_loss is not None and math.isfinite(report.first_loss):
+        first_loss = report.first_loss
+        watch.start(first_loss, report.first_round, report.num_samples)
+    if run.job.script is not None:
+        watch.allow_for_script(min(first_loss, report.loss), step)
+    watch.add(report.loss, step)
 
 
 def _is_storing(run: Run, name: str) -> bool:

@@ -5,14 +5,17 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from coterie.errors import JobError
+from coterie.errors import JobError, StrategyError
+from coterie.planner.candidates import candidate_strategies
 from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.drift import is_drift_binding
 from coterie.planner.cost.goodput import predict, shares_for
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.cost.timed_rounds import keeps_quality, max_total_batch
-from coterie.planner.decide import best_on_all_devices, find_refusal
+from coterie.planner.decide import best_on_all_devices, decide, find_refusal
 from coterie.planner.listing import format_names
+from coterie.planner.partition.batch_shares import batch_capacity
+from coterie.planner.reasons import UNMEASURED_LOCAL_STEPS
 from coterie.sync.parser import parse
 from coterie.sync.recipes import all_reduce
 from coterie.sync.strategy import Strategy
@@ -24,6 +27,11 @@ MIN_DROPPING_GAIN, MIN_ADDED_SPEED = 0.2, 0.02  # see `prefer_all_timed`
 MIN_LOCAL_GAIN = 0.5  # see `prefer_common_steps`
 MIN_REGROUPING_GAIN = 0.3  # see `prefer_same_agents`
 UNMEASURED_SYNC_FACTOR = 1.5  # safety factor until a synchronisation is measured
+CLOSURE_ALONE = (
+    "An optimizer that needs a closure trains on one agent, because it cannot step on a shared "
+    "gradient, and the cost of its local steps in quality is not measured. To accept a higher "
+    "loss on more agents, set trade_quality=true."
+)
 
 
 def refine_first_decision(
@@ -106,6 +114,24 @@ def prefer_same_agents(decision: Decision, layout: Layout, current: Option) -> D
     if same is None or best.goodput_per_s >= (1 + MIN_REGROUPING_GAIN) * same.goodput_per_s:
         return decision
     return _choose_instead(decision, same, MIN_REGROUPING_GAIN)
+
+
+def decide_alone(world: World, layout: Layout, number: int, cause: str) -> Decision:
+    """Choose the fastest agent for an optimizer that needs a closure, and leave the others idle."""
+    if world.use_all:
+        raise StrategyError(f"{CLOSURE_ALONE} Otherwise, remove agents.use_all.")
+    fitting = [each for each in world.devices if batch_capacity([each]) >= world.batch]
+    fastest = min(fitting or world.devices, key=lambda device: device.step_s(world.batch))
+    strategies = candidate_strategies(world, needs_local_steps=True)
+    strategies = tuple(each for each in strategies if not (each.momentum or each.pack))
+    alone = decide(world.subset((fastest.name,)), layout, number, cause, strategies)
+    return replace(alone, world=world, reasons=(CLOSURE_ALONE,))
+
+
+def without_trade_advice(decision: Decision) -> Decision:
+    """Remove the advice to set `trade_quality` from a plan that it would not change."""
+    reasons = tuple(each for each in decision.reasons if each != UNMEASURED_LOCAL_STEPS)
+    return replace(decision, reasons=reasons)
 
 
 def cautious_goodput_per_s(option: Option) -> float:

@@ -21,17 +21,20 @@ from coterie.coordinator.decisions.prediction_errors import record_prediction_er
 from coterie.coordinator.decisions.preferences import (
     MIN_CHANGE_GAIN,
     cautious_goodput_per_s,
+    decide_alone,
     prefer_all_timed,
     prefer_common_steps,
     prefer_current,
     prefer_same_agents,
     refine_first_decision,
+    without_trade_advice,
 )
 from coterie.coordinator.decisions.quality_limits import exceeded_limit, relaxed_limit
 from coterie.coordinator.decisions.script_steps import known_script_steps
 from coterie.coordinator.decisions.script_strategies import (
     advise_declaration,
     has_own_loop,
+    local_steps_obstacle,
     suits_loop,
     with_script_reasons,
 )
@@ -99,6 +102,9 @@ def decide_plan(run: Run, cause: str) -> None:
         decision = _make_decision(run, plannable_world(run), cause)
     decision = with_fixed_rounds_reason(run, with_script_reasons(run, add_owners(run, decision)))
     decision = with_encryption_reason(run, decision)
+    is_fixed = run.job.exact or run.planning.is_unstable or run.planning.requested_strategy
+    if is_fixed or local_steps_obstacle(run):
+        decision = without_trade_advice(decision)
     advise_declaration(run, decision)
     if parse(decision.chosen.strategy).is_timed:
         shares = dict(queue_batches(run, decision.chosen.shares))
@@ -195,6 +201,8 @@ def _make_decision(run: Run, world: World, cause: str) -> Decision:
         best = choices.decide(world, layout, number, cause, (reachable,))
     else:
         best = _choose_freely(run, world, number, cause)
+        if _must_train_alone(run, world):
+            return best
     if planning.strategy is None:
         preferred = refine_first_decision(best, layout, requested or kept)
     else:
@@ -220,6 +228,8 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
     if run.job.exact or run.planning.is_unstable:
         _check_allows_exact(run)
         return decide_exactly(world, run.layout, number, cause)
+    if _must_train_alone(run, world):
+        return decide_alone(world, run.layout, number, cause)
     if run.shares_rollouts:
         strategy = (with_server_transport(local_sgd(1)) if world.cut_off else None) or local_sgd(1)
         shared = choices.decide(world, run.layout, number, cause, (strategy,))
@@ -326,6 +336,13 @@ def _optimizer_needs(run: Run) -> tuple[bool, bool]:
     """Return whether the optimizer needs local steps, and whether it rules out outer momentum."""
     ready = [member.ready for member in run.membership.members.values() if member.ready]
     return any(r.needs_closure for r in ready), any(r.rates_fall for r in ready)
+
+
+def _must_train_alone(run: Run, world: World) -> bool:
+    """Return whether a group could only take local steps that the user has not accepted."""
+    ready = [member.ready for member in run.membership.members.values() if member.ready]
+    has_closure = any(each.needs_closure and not each.collects_samples for each in ready)
+    return has_closure and len(world.devices) > 1 and not (run.job.trade_quality or run.job.script)
 
 
 def _check_optimizer_needs(run: Run, requested: Strategy) -> None:

@@ -29,7 +29,7 @@ def go_back_if_diverged(run: Run) -> None:
 def check_final_model(run: Run) -> None:
     """Go back, or fail after the last checkpoint, if the run ends with a diverged model."""
     watch = run.progress.loss_watch
-    if watch.highest_loss <= watch.limit or run.is_interrupted or run.stop_reason:
+    if not watch.is_high(watch.highest_loss) or run.is_interrupted or run.stop_reason:
         return
     test_loss = run.results.scores.metrics.get("test_loss") if run.results.scores else None
     if test_loss is None and watch.num_high < MIN_FINAL_REPORTS:
@@ -37,6 +37,7 @@ def check_final_model(run: Run) -> None:
     if test_loss is not None and not watch.is_high(test_loss):
         return
     _go_back_once(run)
+    _store_limit(run)  # A resumed run would otherwise take the diverged loss as its first one.
     run.final_failure = (
         f"{_describe(run)}. Lower the learning rate or scale the inputs, and start a new run. "
         "With --from, it begins with the best weights of this one."
@@ -54,8 +55,12 @@ def restore_divergence(run: Run, agreements: Iterable[Mapping[str, Any]]) -> Non
 def _go_back_once(run: Run) -> None:
     watch = run.progress.loss_watch
     if len(run.membership.group.members) > 1 and not watch.has_gone_back:
-        run.outbox.log(events.Agreed(key=LIMIT_KEY, value=str(watch.limit)))
+        _store_limit(run)
         fall_back_to_checkpoint(run, _describe(run))
+
+
+def _store_limit(run: Run) -> None:
+    run.outbox.log(events.Agreed(key=LIMIT_KEY, value=str(run.progress.loss_watch.limit)))
 
 
 def _describe(run: Run) -> str:

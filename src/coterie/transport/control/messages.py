@@ -167,6 +167,7 @@ class TaskReady(WireMessage):
     shapes: tuple[tuple[Count, ...], ...]
     num_train: PositiveCount
     needs_closure: bool
+    collects_samples: bool = False  # as in reinforcement learning, which counts as a closure too
     order_digest: int = 0  # differs between agents that order their samples differently
     batch: PositiveCount | None = None  # samples per step of all agents, if a user's loop sets it
     # For each of several data sources, the tasks that share it and its number of samples.
@@ -305,6 +306,7 @@ class RoundReport(WireMessage):
     edits_gradients: bool = False  # whether the user's own loop changes gradients before a step
     cpu_s: NonNegative | None = None  # the agent's CPU time since its previous report
     learning_rate: float | None = None  # the first parameter group's rate
+    first_loss: float | None = None  # of the agent's first step, in its first report with samples
     padding_s: NonNegative = 0.0  # the part of `compute_s` that went into padding
     input_s: NonNegative = 0.0  # the part of `compute_s` in which the device waited for batches
     in_steps_s: NonNegative = 0.0  # the part of `exchange_s` that went into exchanges within steps
