@@ -36,6 +36,7 @@ from coterie.agents.runtime.best_sender import BestSender
 from coterie.agents.runtime.file_sender import FileSender
 from coterie.errors import Aborted, CoterieError, TrainingError
 from coterie.leases import Lease
+from coterie.planner.cost.member_trust import OPPOSED_COSINE, UpdateNorms
 from coterie.sync import fragments
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
@@ -139,6 +140,7 @@ class GroupMember:
     digest_round: int = 0  # after this round, all agents report a digest of their parameters
     sends_sketch: bool = False  # whether they add a sketch to it
     realign_s: float = 0.0  # see RoundReport
+    has_sent_first_loss: bool = False
     report_rounds: set[int] = field(default_factory=set)  # after each, all agents report
     get_granted_cores: Callable[[], float | None] = lambda: None
     get_waiting_orders: Callable[[], Sequence[Any]] = tuple  # that have arrived, but are not read
@@ -486,7 +488,13 @@ class GroupMember:
             rate = learning_rate_of(self.learner.optimizer)
             input_s = self.learner.inputs.take_waited_s() if self.times_input else 0.0
             message = message.model_copy(update={"learning_rate": rate, "input_s": input_s})
+            if message.num_samples and not self.has_sent_first_loss:
+                self.has_sent_first_loss = True
+                message = message.model_copy(update={"first_loss": self.learner.first_loss})
             self.sent_reports.append(message)
+            if message.norms:
+                cosine = UpdateNorms(*message.norms).cosine_with_others
+                self.learner.gradient_check.is_opposed = cosine < OPPOSED_COSINE
             yield effects.SendMessage(message.as_sent_by(self.name))
         yield from self.send_remarks()
 
