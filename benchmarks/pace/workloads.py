@@ -195,8 +195,8 @@ def _count_positions() -> None:
 class SparseAdam(torch.optim.Adam):
     """Has the state and the device time of Adam, but changes only one value in 4,096.
 
-    Each host moves in its own direction, because equal updates would tell `auto` that a larger
-    batch has no noise to average out.
+    The gradient selects a random direction. Equal updates would tell `auto` that a larger batch has
+    no noise to average out, but hosts that have averaged their gradients must move alike.
     """
 
     def __init__(self, params: Iterable[Any], lr: float = 1e-4) -> None:
@@ -212,7 +212,10 @@ class SparseAdam(torch.optim.Adam):
         if self._viewed is None or self.state[last].get("exp_avg") is not self._viewed:
             self._view_state(params)  # The state is new, or was loaded.
         this_device().enqueue("optimizer", self._work_s)
-        length = self.param_groups[0]["lr"] * float(last.grad[0])
+        gradient = float(last.grad[0])
+        self._noise.uniform_(-0.5, 0.5, generator=torch.Generator().manual_seed(hash(gradient)))
+        self._directions[-1 - len(self.state[last])][0] = 1.0  # The test loss falls with it.
+        length = self.param_groups[0]["lr"] * gradient
         torch._foreach_sub_(self._views, self._directions, alpha=length)
         return loss
 
@@ -222,10 +225,8 @@ class SparseAdam(torch.optim.Adam):
             if not (state := self.state[each]):
                 state.update(exp_avg=each + 1, exp_avg_sq=each + 2, step=torch.zeros(()))
             self._views += [values.detach().view(-1)[::4096] for values in (each, *state.values())]
-        generator = torch.Generator().manual_seed(os.getpid())
-        noise = [torch.rand(len(view), generator=generator) - 0.5 for view in self._views]
-        noise[-1 - len(state)][0] = 1.0  # The test loss falls with this weight.
-        self._directions = [each.to(view) for each, view in zip(noise, self._views, strict=True)]
+        self._noise = torch.empty(sum(map(len, self._views)))
+        self._directions = self._noise.split([len(view) for view in self._views])
         self._viewed = self.state[params[-1]]["exp_avg"]
         moved_bytes = (
             device.OPTIMIZER_BYTES * this_cell().shrink * sum(each.numel() for each in params)
