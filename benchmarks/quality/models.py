@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, StepLR
 
-from benchmarks.pace.real_tasks import NUM_CHARS
+from benchmarks.pace.real_tasks import NUM_CHARS, cnn
 from benchmarks.quality import datasets
 
 NUM_ENCODER_LAYERS = 3  # of MiniLM's six, so that a CPU can simulate eight hosts
@@ -22,6 +22,17 @@ def mlp() -> nn.Module:
         *(nn.Flatten(), nn.Linear(784, 128), nn.ReLU(), nn.Dropout(0.2)),
         *(nn.Linear(128, 64), nn.ReLU(), nn.Linear(64, 10)),
     )
+
+
+def padded_cnn() -> nn.Module:
+    """Return the CNN with unused parameters, which make it about as large as the other models.
+
+    A link is slowed in proportion to the model. For the CNN alone, that would be 2,500 times, and
+    the few hundred bytes of a round's tallies and buffers would take longer than its update.
+    """
+    model = cnn()
+    model.padding = nn.Parameter(torch.zeros(24_576))
+    return model
 
 
 def narrow_mlp() -> nn.Module:

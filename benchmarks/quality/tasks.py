@@ -64,7 +64,7 @@ TUNING_TASKS = {
         loss="torch.nn.functional:mse_loss",
     ),
     "cnn": Task(
-        *(f"{TINY}:cnn", f"{TINY}:clothes", 128, 2, "SGD"),
+        *(f"{MODELS}:padded_cnn", f"{TINY}:clothes", 128, 2, "SGD"),
         options={"lr": 0.1, "momentum": 0.9, "nesterov": True, "weight_decay": 5e-4},
     ),
     "lstm": Task(f"{MODELS}:Lstm", f"{TINY}:plays", 32, 4, "Adam", {"lr": 2e-3}, loss=TOKEN_LOSS),
