@@ -19,11 +19,13 @@ from coterie.engines.simulation.simulation import Simulation
 from coterie.planner.cost.drift import DriftMeter
 from coterie.runs.log.audit import audit
 from coterie.tasks.supervised import Supervised
-from coterie.training.learner import LearnerSetup
+from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.world import Device, Link, World
 from tests.engines.conftest import job
 
 NUM_TRAIN, BATCH, NUM_EPOCHS = 2_400, 48, 4
+FOREVER = 10**9  # steps
+MAX_LOSS_RATIO = 1.12  # The best and the worst of three healthy seeds differ by 6 to 16 %.
 TIMED = "chain(Timed(4), ErrorFeedback(Int4()), Reduce(), Outer(0.9, 0.3, nesterov=True))"
 SERVER = "chain(Reduce(transport='server'))"
 SCALED = "chain(Timed({}, batch={}, scaled=True), {}Reduce(), Outer(1.0))"
@@ -69,7 +71,7 @@ class Fault(NamedTuple):
     place: str  # "outputs", "activations" or "gradient"
     factor: float
     first_step: int  # in steps of a third of the batch
-    num_steps: int = 10**9
+    num_steps: int = FOREVER
 
     def install(self, patch):
         begin = GroupMember.__post_init__
@@ -98,14 +100,14 @@ class Fault(NamedTuple):
         return spoiled
 
 
-def train(strategy, optimizer, names="abc", slowdowns=(1,), task=None, **given):
+def train(strategy, optimizer, names="abc", slowdowns=(1,), task=None, seed=0, **given):
     paces = zip(names, cycle(slowdowns))
     devices = tuple(Device(name, 0.02 * k, 0.004 * k, 10**6) for name, k in paces)
     links = tuple(Link(x, y, 1e-5, 1e9) for i, x in enumerate(names) for y in names[i + 1 :])
     task = task or Supervised("t", network, points(NUM_TRAIN, 1), points(1_000, 2), metrics={})
     with torch.random.fork_rng(devices=[]):
         made = job(strategy, NUM_EPOCHS, batch=BATCH, agents={"use_all": True}, **given)
-        setup = LearnerSetup(task, OPTIMIZERS[optimizer])
+        setup = LearnerSetup(task, OPTIMIZERS[optimizer], seed=seed)
         simulation = Simulation(made, setup, World(devices, links, BATCH, NUM_TRAIN))
         events = simulation.run(600.0).events
     return simulation.coordinator.run, events
@@ -127,14 +129,15 @@ def healthy_loss(strategy, optimizer, names):
 
 
 def check(monkeypatch, fault, strategy, optimizer, names="abc"):
-    groups = names, names.replace(fault.agent, "")
-    expected = max(healthy_loss(strategy, optimizer, each) for each in groups)
+    expected = healthy_loss(strategy, optimizer, names[:-1])  # The agents are alike.
+    if fault.num_steps < FOREVER:  # The agent may stay, and BatchNorm then has smaller batches.
+        expected = max(expected, healthy_loss(strategy, optimizer, names))
     spoiled = fault.install(monkeypatch)
     run, events = train(strategy, optimizer, names)
     assert spoiled
     assert run.failure == ""
     assert blamed(events) <= {fault.agent}
-    assert last_loss(events) < 1.25 * expected  # Another order of the samples changes it by 15 %.
+    assert last_loss(events) < MAX_LOSS_RATIO * expected
     counts = audit([{"kind": "run", "num_train": NUM_TRAIN}, *events])
     assert (counts.is_exact, len(counts.epochs)) == (True, NUM_EPOCHS)
     return events
@@ -147,8 +150,11 @@ def seeded_case(seed):
         place=rng.choice(["outputs", "activations", "gradient"]),
         factor=rng.choice([1, 1, 1, -1]) * 10 ** rng.choice([0.5, 1, 1.5, 2, 3, 6, 12]),
         first_step=rng.randrange(1, 180),
-        num_steps=rng.choice([1, 10, 10**9]),
+        num_steps=rng.choice([1, 10, FOREVER]),
     )
+    if seed % 5 == 0:  # The values keep their size. The first eight cover all strategies.
+        place = "gradient" if seed < 40 else "outputs"
+        fault = fault._replace(place=place, factor=-1, num_steps=FOREVER)
     return fault, STRATEGIES[seed % len(STRATEGIES)], rng.choice(["sgd", "adam"])
 
 
@@ -234,6 +240,37 @@ def test_an_exact_group_that_diverges_goes_back_and_keeps_its_checkpoints(monkey
 def test_an_agent_with_inverted_outputs_is_left_out(monkeypatch, strategy):
     """Its values have the usual size, so only their direction reveals it."""
     assert blamed(check(monkeypatch, Fault("b", "outputs", -1, 100), strategy, "sgd")) == {"b"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("names", "first_step", "strategy"),
+    [
+        ("abc", 80, STRATEGIES[6]),
+        ("abc", 0, "auto"),
+        ("ab", 120, "auto"),
+        ("ab", 120, "all-reduce"),
+    ],
+)
+def test_an_agent_with_the_wrong_sign_is_stopped(monkeypatch, names, first_step, strategy):
+    events = check(monkeypatch, Fault("b", "gradient", -1, first_step), strategy, "sgd", names)
+    (offence,) = [each for each in events if each["kind"] == "offence"]
+    assert "wrong sign" in offence["reason"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["all-reduce", SHORTEST])
+def test_no_agent_is_blamed_for_gradients_that_all_of_them_reverse(monkeypatch, strategy):
+    """Adversarial training does that on purpose."""
+    backward = ModelLearner._backward
+
+    def reverse(learner, loss):
+        sign = -1 if 62 <= learner.num_steps < 74 else 1
+        return backward(learner, loss, scale=sign)
+
+    monkeypatch.setattr(ModelLearner, "_backward", reverse)
+    _, events = train(strategy, "adam")
+    assert not [each for each in events if "wrong sign" in each.get("reason", "")]
 
 
 @pytest.mark.slow
