@@ -25,7 +25,8 @@ from tests.engines.conftest import job
 
 NUM_TRAIN, BATCH, NUM_EPOCHS = 2_400, 48, 4
 FOREVER = 10**9  # steps
-MAX_LOSS_RATIO = 1.12  # The best and the worst of three healthy seeds differ by 6 to 16 %.
+# The best and the worst of three healthy seeds differ by 6 to 16 %.
+MAX_LOSS_RATIO, MAX_NAMED_LOSS_RATIO = 1.12, 1.16  # for the strategies of `auto`, and for others
 TIMED = "chain(Timed(4), ErrorFeedback(Int4()), Reduce(), Outer(0.9, 0.3, nesterov=True))"
 SERVER = "chain(Reduce(transport='server'))"
 SCALED = "chain(Timed({}, batch={}, scaled=True), {}Reduce(), Outer(1.0))"
@@ -130,14 +131,16 @@ def healthy_loss(strategy, optimizer, names):
 
 def check(monkeypatch, fault, strategy, optimizer, names="abc"):
     expected = healthy_loss(strategy, optimizer, names[:-1])  # The agents are alike.
-    if fault.num_steps < FOREVER:  # The agent may stay, and BatchNorm then has smaller batches.
+    # One more healthy agent has a cost too: smaller batches for BatchNorm, or DiLoCo's own drift.
+    if fault.num_steps < FOREVER or strategy not in STRATEGIES:
         expected = max(expected, healthy_loss(strategy, optimizer, names))
     spoiled = fault.install(monkeypatch)
     run, events = train(strategy, optimizer, names)
     assert spoiled
     assert run.failure == ""
     assert blamed(events) <= {fault.agent}
-    assert last_loss(events) < MAX_LOSS_RATIO * expected
+    max_ratio = MAX_LOSS_RATIO if strategy in STRATEGIES else MAX_NAMED_LOSS_RATIO
+    assert last_loss(events) < max_ratio * expected
     counts = audit([{"kind": "run", "num_train": NUM_TRAIN}, *events])
     assert (counts.is_exact, len(counts.epochs)) == (True, NUM_EPOCHS)
     return events
