@@ -9,7 +9,6 @@ then interpolated between the ends of the last two runs, and is missing if all r
 Times include the start of a command, as `benchmarks.pace` measures it, but not the last evaluation.
 
 The side `processes` times a whole command, whose agents sleep in each step and run on this machine.
-The side `torchft` runs its DiLoCo with whole batches, and computes the time from the same costs.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ from coterie.runs.log.event_text import Event
 
 ONE_HOST_S = 1800.0
 START_S = 13.0  # until the first step on eight paced hosts
-SIDES = ("simulated", "processes", "torchft")
+SIDES = ("simulated", "processes")
 TEXT_LOSS = "benchmarks.common.shakespeare:loss"
 
 
@@ -141,29 +140,6 @@ def train_in_processes(task: Task, job: dict[str, Any], hosts: int) -> Row:
     return {"loss": loss, "run_s": run_s, "chosen": summary["strategy"], "curve": [(run_s, loss)]}
 
 
-def train_with_torchft(args: argparse.Namespace, alone: Row, epochs: int, hosts: int) -> Row:
-    """Train whole rounds of torchft's DiLoCo, and return what `train` returns."""
-    task = TASKS[alone["task"]]
-    num_rounds = math.ceil(epochs * task.steps_per_epoch / hosts / args.sync_every)
-    num_steps = num_rounds * args.sync_every
-    launch = ["-m", "torch.distributed.run", f"--nproc-per-node={hosts}", "--master-port=29531"]
-    rank = [
-        "benchmarks.pace.torchft_rank",
-        alone["task"],
-        num_steps,
-        args.sync_every,
-        alone["seed"],
-    ]
-    # Its lighthouse listens on all interfaces, so it gets a network of its own.
-    isolated = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
-    command = [*isolated, args.peers_python, *launch, "-m", *map(str, rank)]
-    output = subprocess.check_output(command, cwd=ROOT, text=True)
-    loss = float(output.rpartition("loss=")[2].split()[0])
-    sent_mbit = 2 * (1 - 1 / hosts) * 32e-6 * sum(SHAPES[task.shape].tensors)
-    run_s = START_S + num_steps * task.step_s + num_rounds * sent_mbit / args.mbit
-    return {"loss": loss, "run_s": run_s, "chosen": "DiLoCo", "curve": [(run_s, loss)]}
-
-
 def compare(args: argparse.Namespace, alone: Row, hosts: int) -> Row:
     """Train on several hosts with more and more epochs, until they reach the loss of one host."""
     task = TASKS[alone["task"]]
@@ -173,9 +149,7 @@ def compare(args: argparse.Namespace, alone: Row, hosts: int) -> Row:
     for factor in (1, *sorted(args.epoch_factors)):
         epochs = math.ceil(factor * task.epochs)
         job = make_job(task, epochs, alone["seed"], args.strategy)
-        if args.side == "torchft":
-            runs.append(train_with_torchft(args, alone, epochs, hosts))
-        elif args.side == "processes":
+        if args.side == "processes":
             runs.append(train_in_processes(task, job, hosts))
         else:
             runs.append(train(job, cluster))
@@ -205,8 +179,7 @@ def measure(args: argparse.Namespace, measured: list[Row], name: str, seed: int)
         alone |= train(job, make_cluster(task, 1, args.mbit))
         yield alone
     for hosts in args.hosts:
-        strategy = f"diloco({args.sync_every})" if args.side == "torchft" else args.strategy
-        key |= {"hosts": hosts, "side": args.side, "strategy": strategy, "mbit": args.mbit}
+        key |= {"hosts": hosts, "side": args.side, "strategy": args.strategy, "mbit": args.mbit}
         if hosts > 1 and not select(measured, **key):
             progress(f"Training {name} with seed {seed} on {hosts} hosts.")
             yield {**key, **compare(args, alone, hosts)}
@@ -219,8 +192,6 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     parser.add_argument("--strategy", default="auto", help="the strategy of several hosts")
     parser.add_argument("--side", choices=SIDES, default=SIDES[0], help="what runs several hosts")
-    parser.add_argument("--sync-every", type=int, default=25, help="the local steps of torchft")
-    parser.add_argument("--peers-python", default=sys.executable, help="a Python with torchft")
     parser.add_argument("--mbit", type=float, default=1000.0, help="the link of the real shapes")
     parser.add_argument(
         "--epoch-factors",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
@@ -64,7 +64,11 @@ def managed(model: nn.Module, patience: timedelta) -> Manager:
 
 @contextmanager
 def diloco(
-    model: nn.Module, inner: torch.optim.Optimizer, every: int, patience: timedelta = PATIENCE
+    model: nn.Module,
+    inner: torch.optim.Optimizer,
+    every: int,
+    patience: timedelta = PATIENCE,
+    outer_options: Mapping[str, Any] = OUTER,
 ) -> Iterator[None]:
     """Synchronise the ranks after every `every` steps of `inner` within the block."""
     lighthouse = None
@@ -73,7 +77,7 @@ def diloco(
         lighthouse = LighthouseServer(address, min_replicas=dist.get_world_size())
     dist.barrier()
     manager = managed(model, patience)
-    outer = torch.optim.SGD(model.parameters(), **OUTER)
+    outer = torch.optim.SGD(model.parameters(), **outer_options)
     with DiLoCo(manager, [model], inner, outer, sync_every=every, use_bucketization=True):
         yield
     dist.barrier()
