@@ -14,6 +14,7 @@ runs the best setting. The side `auto` has default options, and takes its target
 
 from __future__ import annotations
 
+import argparse
 import json
 import math
 import os
@@ -137,7 +138,7 @@ def measure_side(
     }
 
 
-def search(results: Results, alone: Row) -> tuple[Setting, float]:
+def search(results: Results, alone: Row, max_trials: int) -> tuple[Setting, float]:
     """Return the best setting, and the power of √2 that is nearest to the length that it needs."""
     name = alone["task"]
     run = partial(run_diloco, cache(emulate), name, alone["seed"])
@@ -164,7 +165,7 @@ def search(results: Results, alone: Row) -> tuple[Setting, float]:
             results.add([key | measure(partial(run, setting), alone, length, best_s)])
         return trial(setting)[0]["to_loss_s"] or math.inf
 
-    best = tune(min(STARTS, key=first_loss), measure_s)
+    best = tune(min(STARTS, key=first_loss), measure_s, max_trials)
     length = trial(best)[0]["ladder"][-1][0]
     return best, LENGTH_RATIO ** round(math.log(length, LENGTH_RATIO))
 
@@ -177,10 +178,10 @@ def one_host(results: Results, name: str, seed: int) -> Row:
     return select(results.measured, **key)[0]
 
 
-def measure_torchft(results: Results, name: str, seeds: Sequence[int], python: str) -> None:
-    setting, length = search(results, one_host(results, name, SEARCH_SEED))
-    with launch_torchft(python) as trainer:
-        for seed in seeds:
+def measure_torchft(results: Results, name: str, args: argparse.Namespace) -> None:
+    setting, length = search(results, one_host(results, name, SEARCH_SEED), args.max_trials)
+    with launch_torchft(args.peers_python) as trainer:
+        for seed in args.seeds:
             if not select(results.measured, side="torchft", task=name, seed=seed):
                 run = partial(run_diloco, trainer, name, seed, setting)
                 row = measure_side(run, one_host(results, name, seed), length)
@@ -218,7 +219,8 @@ def main() -> None:
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--side", choices=("auto", "torchft"), default="auto")
     parser.add_argument("--tasks", nargs="+", choices=NAMES, default=list(NAMES))
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[SEARCH_SEED])
+    parser.add_argument("--max-trials", type=int, default=16, help="of the search, for each task")
     parser.add_argument("--peers-python", default=sys.executable, help="a Python with torchft")
     parser.add_argument(
         "--against",
@@ -232,7 +234,7 @@ def main() -> None:
     results = Results(args, [])
     for name in () if args.show else args.tasks:
         if args.side == "torchft":
-            measure_torchft(results, name, args.seeds, args.peers_python)
+            measure_torchft(results, name, args)
         else:
             measure_auto(results, name, args.seeds, args.against)
     print_tables(results.measured)

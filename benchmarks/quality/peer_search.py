@@ -10,7 +10,6 @@ from benchmarks.common.curves import crossing
 
 LENGTH_RATIO = 2**0.5  # between neighbouring runs
 MIN_LENGTH, MAX_LENGTH = 1 / 64, 4.01
-MAX_TRIALS = 16
 
 
 class Setting(NamedTuple):
@@ -32,13 +31,14 @@ GRID = (
     (1, 2, 4, 8, 16, 32, 64),
     (0.125, 0.25, 0.5, 1, 2),
 )
-# From plain averaging to the outer optimizer of the DiLoCo paper. Outer momentum can oscillate on
+# From plain averaging to the strong momentum of the DiLoCo paper. Outer momentum can oscillate on
 # top of the inner one, so the last start has a large step without it.
 STARTS = (
     Setting(1, 0, 8, 0.25),
     Setting(2, 0.5, 8, 0.5),
     Setting(4.5, 0.7, 16, 0.5),
     Setting(7, 0.9, 16, 0.5),
+    Setting(10, 0.9, 16, 0.25),
     Setting(10, 0, 2, 0.5),
 )
 # Steps along the grid, each taken in both directions. Some settings only improve together.
@@ -80,7 +80,7 @@ def time_to_loss_s(
     return last[0] if has_reached else math.inf
 
 
-def tune(start: Setting, measure_s: Callable[[Setting, float], float]) -> Setting:
+def tune(start: Setting, measure_s: Callable[[Setting, float], float], max_trials: int) -> Setting:
     """Move along the grid until no neighbour is sooner, or the trials are used up.
 
     `measure_s` receives a setting and the time to beat. It may give up on a setting that is later.
@@ -89,7 +89,7 @@ def tune(start: Setting, measure_s: Callable[[Setting, float], float]) -> Settin
 
     def improves(setting: Setting) -> bool:
         nonlocal best, best_s
-        if setting in tried or len(tried) == MAX_TRIALS:
+        if setting in tried or len(tried) == max_trials:
             return False
         tried.add(setting)
         if (setting_s := measure_s(setting, best_s)) >= best_s:
