@@ -13,39 +13,17 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import product
 from pathlib import Path
-from pkgutil import resolve_name
 from statistics import fmean
 
 import torch
 
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
-from benchmarks.pace.device import FIXED_FRACTION
-from benchmarks.pace.same_loss import ONE_HOST_S, train
+from benchmarks.pace.same_loss import train
 from benchmarks.quality.chart import draw_chart
-from benchmarks.quality.tasks import TASKS, Task
-from coterie.config.cluster import Cluster, validate_cluster
+from benchmarks.quality.clusters import CLUSTERS, make_cluster
+from benchmarks.quality.tasks import TASKS
 
-NUM_EXCHANGED = 20e6  # parameters
 MAX_GAP_PERCENT = 2.0
-# The links in Mbit/s, and the speeds that the hosts have in turn.
-CLUSTERS = {"fast": (1000, [1.0]), "slow": (100, [1.0]), "unequal": (1000, [1.0, 0.5, 0.25])}
-
-
-def make_cluster(task: Task, kind: str, num_hosts: int) -> Cluster:
-    mbit, speeds = CLUSTERS[kind]
-    model = resolve_name(task.model)()
-    num_trained = sum(each.numel() for each in model.parameters() if each.requires_grad)
-    machines = []
-    for number in range(num_hosts):
-        step_ms = 1000 * ONE_HOST_S / task.num_steps / speeds[number % len(speeds)]
-        machine = {
-            "name": f"host{number}",
-            "overhead_ms": step_ms * FIXED_FRACTION,
-            "per_sample_ms": step_ms * (1 - FIXED_FRACTION) / task.batch,
-        }
-        machines.append(machine)
-    links = {"default": {"mbit_per_s": mbit * num_trained / NUM_EXCHANGED}}
-    return validate_cluster({"machines": machines, "links": links}, "the benchmark")
 
 
 def measure(

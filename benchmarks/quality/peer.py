@@ -32,7 +32,7 @@ from benchmarks import ROOT
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, ratio, select
 from benchmarks.pace.device import step_s
 from benchmarks.pace.same_loss import ONE_HOST_S, START_S, train
-from benchmarks.quality.__main__ import CLUSTERS, NUM_EXCHANGED, make_cluster
+from benchmarks.quality.clusters import CLUSTERS, NUM_EXCHANGED, make_cluster
 from benchmarks.quality.peer_replica import NUM_HOSTS, Run, emulate
 from benchmarks.quality.peer_search import (
     LENGTH_RATIO,
