@@ -8,7 +8,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, StepLR
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, StepLR
 
 from benchmarks.pace.real_tasks import NUM_CHARS, cnn
 from benchmarks.quality import datasets
@@ -131,3 +131,8 @@ def stairs(optimizer: Optimizer, num_steps: int) -> LRScheduler:
 
 def constant(optimizer: Optimizer, num_steps: int) -> LRScheduler:
     return LambdaLR(optimizer, lambda step: 1.0)
+
+
+def one_cycle(optimizer: Optimizer, num_steps: int) -> LRScheduler:
+    """Rise to the optimizer's rate and fall again, while the momentum does the opposite."""
+    return OneCycleLR(optimizer, optimizer.param_groups[0]["lr"], total_steps=num_steps)

@@ -1,4 +1,4 @@
-"""Sixteen tasks whose settings are common defaults. No learning rate was tuned for its task."""
+"""Seventeen tasks whose settings are common defaults. No learning rate was tuned for its task."""
 
 from __future__ import annotations
 
@@ -86,6 +86,10 @@ TUNING_TASKS = {
     "large-batch": Task(
         f"{MODELS}:narrow_mlp", f"{TINY}:clothes", 512, 8, "SGD", {"lr": 0.05, "momentum": 0.9}
     ),
+    "lstm-sgd": Task(
+        *(f"{MODELS}:Lstm", f"{TINY}:plays", 32, 3, "SGD", {"lr": 0.3, "momentum": 0.9}),
+        loss=TOKEN_LOSS,
+    ),
 }
 # No rule was changed to suit these. If one is, move that task above, and add a new one here.
 HELD_OUT_TASKS = {
@@ -93,8 +97,9 @@ HELD_OUT_TASKS = {
         f"{MODELS}:TableNetwork", f"{DATA}:census", 128, 3, "Adam", {}, f"{MODELS}:constant"
     ),
     "cnn-adam": Task(f"{TINY}:cnn", f"{TINY}:clothes", 128, 1, "Adam", {}, f"{MODELS}:stairs"),
-    "lstm-sgd": Task(
-        *(f"{MODELS}:Lstm", f"{TINY}:plays", 32, 3, "SGD", {"lr": 0.3, "momentum": 0.9}),
+    "one-cycle": Task(
+        *(f"{TINY}:Transformer", f"{TINY}:plays", 32, 3, "AdamW", {"lr": 3e-3}),
+        schedule=f"{MODELS}:one_cycle",
         loss=TOKEN_LOSS,
     ),
     "encoder": Task(

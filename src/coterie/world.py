@@ -162,6 +162,8 @@ class World:
     can_scale_steps: bool = True  # whether the optimizer suits scaled timed rounds
     max_load: float | None = None  # of such a round, if it has been measured; see `cost.drift`
     max_batch_factor: float | None = None  # of all agents' batches; see `cost.noise_scale`
+    has_batch_norm: bool = False  # whether small shares of a batch would change the model
+    has_padding_row: bool = False  # whether some values must not get the error of their neighbours
     has_only_gpus: bool = False  # whether work on the CPU runs beside the steps
 
     @property

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from coterie.errors import JobError
+from coterie.planner.batch_norm import suits_batch_norm
 from coterie.planner.candidates import (
     MAX_ONE_BY_ONE,
     candidate_strategies,
@@ -93,6 +94,9 @@ def decide(
     if not priced:  # neither whole models nor pipeline stages hold the batch
         check_capacity(world.batch, world.devices)
         raise JobError("None of these strategies keeps the model's quality. Use 'auto'.")
+    suitable = [each for each in priced if suits_batch_norm(world, each.option)]
+    if any(not each.option.refused for each in suitable):  # Memory may need more agents.
+        priced = suitable
     feasible = [each for each in priced if not each.option.refused]
     if not feasible:
         best = highest_goodput(priced)
@@ -133,6 +137,7 @@ def best_on_all_devices(
         each
         for each in _price_all(world, profiles)
         if not each.option.refused and len(each.members) == len(world.devices)
+        if suits_batch_norm(world, each.option)
     ]
     return highest_goodput(on_all_devices).option if on_all_devices else None
 

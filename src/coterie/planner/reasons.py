@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, KeysView, Sequence
 from dataclasses import dataclass, replace
 
+from coterie.planner.batch_norm import MIN_NORMALISED_SAMPLES
 from coterie.planner.cost.communication import StrategyProfile
 from coterie.planner.cost.drift import full_gain, is_drift_binding, max_job_steps
 from coterie.planner.cost.goodput import ideal_samples_per_s, world_for
@@ -165,7 +166,7 @@ def _explain_shares(world: World, chosen: PricedStrategy) -> str:
         factor = sum(shares.values()) / world.batch
         return (
             f"The batch sizes ({listed}) add up to {factor:.2g} times the job's {world.batch}, and "
-            f"each step goes up to {factor * full_gain(len(shares)):.2g} times as far as the job's."
+            f"each step goes up to {factor * full_gain(factor):.2g} times as far as the job's."
         )
     if chosen.profile.strategy.is_timed:
         return f"With these batch sizes ({listed}), each agent takes steps at its own pace."
@@ -266,6 +267,8 @@ def _explain_left_out(
             f"{lead}the best plan with more agents, {strategy_name(larger.option.strategy)} on "
             f"{format_names(larger.option.shares)}, {outcome}."
         )
+    if world.has_batch_norm and world.batch < MIN_NORMALISED_SAMPLES * (len(shares) + 1):
+        return f"{lead}BatchNorm needs about {MIN_NORMALISED_SAMPLES} samples on each agent."
     fastest = min((world.device(name) for name in names), key=lambda device: device.step_s(1))
     others_s = step_s(shares, world.subset(tuple(shares)).devices)
     return (

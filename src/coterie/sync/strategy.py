@@ -511,12 +511,17 @@ class Strategy:
     ) -> Memories:
         """Return the memory with which this strategy continues another one without fragments.
 
-        Transforms that both have keep their memory. Outer momentum also survives new settings.
+        Transforms that both have keep their memory. Outer momentum also survives new settings, and
+        the residual of error feedback survives a new codec.
         """
         known = dict(zip(previous.transforms, memory, strict=True))
         old_outer, outer = previous.transforms[-1], self.transforms[-1]
         if isinstance(old_outer, Outer) and isinstance(outer, Outer) and old_outer.momentum:
             known[outer] = memory[-1] if outer.momentum else None
+        old_pack, pack = previous.pack, self.pack
+        has_feedback = isinstance(old_pack, ErrorFeedback) and isinstance(pack, ErrorFeedback)
+        if has_feedback and previous.codec and self.codec:
+            known[pack] = known[old_pack]
         return tuple(
             known[each] if each in known else each.init(layout, like) for each in self.transforms
         )

@@ -61,6 +61,7 @@ from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
 from coterie.training.gradient_check import GradientCheck, measure_slope
+from coterie.training.layer_needs import has_batch_norm, has_padding_row
 from coterie.training.loss_scale import LossScale
 from coterie.training.optimizer_settings import SETTINGS_KEY, describe_settings, keeping_changes
 from coterie.training.optimizer_state import (
@@ -185,7 +186,7 @@ class ModelLearner:
         self.first_loss: float | None = None  # of this learner's first batch
         self.gradient_check = GradientCheck()
         self._loss_scale = LossScale()
-        self._rare_features = RareFeatures()
+        self.rare_features = RareFeatures()
         self._stages: dict[tuple[str, ...], tuple[Stage, ...]] = {}
 
     def _make_evaluator(self) -> PolicyEvaluator | None:
@@ -247,6 +248,9 @@ class ModelLearner:
             collects_samples=self.collector is not None,
             rates_fall=getattr(self.optimizer, "rates_fall", False),
             can_scale_steps=can_scale_steps(self.optimizer),
+            # A script's agents normalise over the whole batch together.
+            has_batch_norm=self.setup.user_loop is None and has_batch_norm(self.model),
+            has_padding_row=has_padding_row(self.model),
             schedule_follows=followed_by(self.scheduler),
             order_digest=self.order_digest,
             batch=self.setup.user_loop.batch_size if self.setup.user_loop else None,
@@ -445,8 +449,8 @@ class ModelLearner:
             for batch in batches:
                 with updating:
                     step_with_closure(self.optimizer, functools.partial(closure, batch))
-                if scale is not None:
-                    self._rare_features.lengthen_step(self.optimizer, scale.num_agents)
+                    if scale is not None:
+                        self.rare_features.finish_step(self.optimizer, scale.gain)
                 self.is_updating = False
         return losses
 

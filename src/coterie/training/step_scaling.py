@@ -5,6 +5,9 @@ batch is smaller than the job's, and an adaptive optimizer would shrink the step
 noise. The gradient is therefore scaled to the noise of the job's batch, and the learning rate is
 divided by the same factor. This changes nothing for SGD. It also keeps gradient clipping and Adam's
 second moment valid when the batch size changes.
+
+Momentum would remember several times as many samples, so that the model would follow its gradients
+late. It is therefore shortened, while a steady gradient still moves the model as far.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch.optim import SGD, Adam, Optimizer
@@ -21,6 +24,7 @@ from coterie.machine.dependencies.torch_internals import foreach_mul_
 
 # Adam's first steps have the full length whatever the noise, so they need no compensation for it.
 NUM_FIRST_STEPS = 24
+MIN_MOMENTUM = 0.8  # Long steps need some momentum to stay stable, and to smooth their noise.
 
 
 class StepScale(NamedTuple):
@@ -28,7 +32,7 @@ class StepScale(NamedTuple):
 
     progress: float  # the steps of the job that it stands for
     gradient: float  # the square root of its batch size divided by the job's
-    num_agents: int = 1
+    gain: float = 1.0  # the part of `progress` that makes up for local steps
     num_steps: float = math.inf  # that the job has taken before it
 
 
@@ -37,10 +41,9 @@ def can_scale_steps(optimizer: Optimizer) -> bool:
     return isinstance(optimizer, SGD | Adam)
 
 
-def momentum_steps(optimizer: Optimizer) -> float:
+def momentum_steps(optimizer: Optimizer, progress: float) -> float:
     """Return the number of independent gradients that have as little noise as the momentum."""
-    group = optimizer.param_groups[0]
-    momentum = float(group["betas"][0] if "betas" in group else group["momentum"])
+    momentum = _shortened(_momentum_of(optimizer.param_groups[0]), progress)
     return (1 + momentum) / max(1e-3, 1 - momentum)
 
 
@@ -58,12 +61,39 @@ def scaled_step(optimizer: Optimizer, scale: StepScale) -> Iterator[None]:
     divisor = scale.gradient
     if isinstance(optimizer, Adam):
         divisor += (1 - divisor) * max(0.0, 1 - scale.num_steps / NUM_FIRST_STEPS)
-    originals = [(group["lr"], group["weight_decay"]) for group in groups]
-    for group, (rate, decay) in zip(groups, originals, strict=True):
-        group["lr"] = rate * scale.progress / divisor
-        group["weight_decay"] = decay * scale.gradient
+    originals = []
+    for group in groups:
+        changes = _with_shorter_momentum(group, scale.progress)
+        changes["lr"] = changes.get("lr", group["lr"]) * scale.progress / divisor
+        changes["weight_decay"] = group["weight_decay"] * scale.gradient
+        originals.append({key: group[key] for key in changes})
+        group.update(changes)
     try:
         yield
     finally:
-        for group, (rate, decay) in zip(groups, originals, strict=True):
-            group.update(lr=rate, weight_decay=decay)
+        for group, original in zip(groups, originals, strict=True):
+            group.update(original)
+
+
+def _momentum_of(group: dict[str, Any]) -> float:
+    return float(group["betas"][0] if "betas" in group else group["momentum"])
+
+
+def _shortened(momentum: float, progress: float) -> float:
+    return min(momentum, max(MIN_MOMENTUM, math.pow(momentum, progress)))
+
+
+def _with_shorter_momentum(group: dict[str, Any], progress: float) -> dict[str, Any]:
+    """Return the settings that shorten a group's momentum, and keep its buffers' scale."""
+    before = _momentum_of(group)
+    momentum = _shortened(before, progress)
+    if momentum == before:
+        return {}
+    if "betas" in group:
+        first, second = group["betas"]
+        return {"betas": (first + (momentum - before), second)}  # It may be a tensor.
+    weight = (1 - momentum) / (1 - before)
+    changes = {"momentum": momentum, "dampening": 1 - weight * (1 - group["dampening"])}
+    if group["nesterov"]:  # Its step is the gradient plus the momentum times the buffer.
+        changes["lr"] = group["lr"] / (1 - before + momentum)
+    return changes

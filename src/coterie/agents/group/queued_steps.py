@@ -83,8 +83,7 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
     if queue.newest is not None and queue.newest.scaling is not None:
         gain, job_steps, job_batch, _ = queue.newest.scaling
         progress = gain * job_steps * size / queue.newest.batch
-        num_agents = len(member.membership.members)
-        scale = StepScale(progress, math.sqrt(size / job_batch), num_agents, group_step)
+        scale = StepScale(progress, math.sqrt(size / job_batch), gain, group_step)
         load = gain * progress
     run = partial(learner.step, indices, mu, global_params_N, is_counted=False, scale=scale)
     computing_since_s = yield effects.Now(awaits_device=False)
@@ -113,6 +112,7 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
         excess_cost=learner.excess_cost([indices]),
         padding_s=compute_s * learner.padding_fraction([indices]),
         load=load,
+        progress=scale.progress if scale else 1.0,
     )
     queue.has_unfinished_step = False
     queue.batches.popleft()

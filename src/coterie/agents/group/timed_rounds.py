@@ -93,8 +93,10 @@ def _commit(
     report.norms = result.norms
     load = sum(step.load for step in exchange.steps)
     if load and exchange.update.is_averaged and not is_spoiled:
-        num_gradients = momentum_steps(member.learner.optimizer) + len(exchange.steps) - 1
-        report.scaled = ScaledRound(drift, load, num_gradients)
+        num_remembered = momentum_steps(member.learner.optimizer, exchange.steps[0].progress)
+        num_gradients = num_remembered + len(exchange.steps) - 1
+        is_sparse = member.learner.rare_features.is_model_sparse
+        report.scaled = ScaledRound(drift, load, num_gradients, is_sparse)
     report.background_s = result.seconds
     now_s = yield effects.Now()
     report.exchange_s = now_s - began_s - sum(step.compute_s for step in queue.taken)

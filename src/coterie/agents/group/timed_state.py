@@ -39,6 +39,7 @@ class TakenStep(NamedTuple):
     excess_cost: float  # see RoundReport
     padding_s: float
     load: float  # see ScaledRound
+    progress: float  # see StepScale
 
 
 class StepQueue:

@@ -50,7 +50,12 @@ def record_norms(run: Run, name: str, report: RoundReport) -> None:
     own_sq, agreed_sq, dot_product = (value / divisor for value in values[:3])
     norms = UpdateNorms(own_sq, agreed_sq, dot_product, *values[3:])
     num_local_steps = math.inf if report.trained is None else report.num_steps
-    measurements.update_stats.setdefault(name, UpdateStats()).add(norms, num_local_steps)
+    if name not in measurements.update_stats:
+        # Updates change their size as training proceeds, so only the same rounds are compared.
+        for each in measurements.update_stats.values():
+            each.keep_last_norm()
+        measurements.update_stats[name] = UpdateStats()
+    measurements.update_stats[name].add(norms, num_local_steps)
 
 
 def record_slopes(run: Run, name: str, message: GradientsChecked) -> None:

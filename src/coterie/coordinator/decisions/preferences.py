@@ -6,6 +6,7 @@ import math
 from dataclasses import replace
 
 from coterie.errors import JobError, StrategyError
+from coterie.planner.batch_norm import suits_batch_norm
 from coterie.planner.candidates import candidate_strategies
 from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.drift import is_drift_binding
@@ -183,7 +184,7 @@ def _is_usable(option: Option, layout: Layout, world: World) -> bool:
     world = with_strategy_memory(world, profile)
     cohort = cohort_of(world, option.shares, profile.has_dynamic_steps)
     does_server_help = cohort.num_members > 2 or bool(cohort.world.cut_off)
-    if find_refusal(profile, cohort) is not None:
+    if find_refusal(profile, cohort) is not None or not suits_batch_norm(world, option):
         return False
     if profile.strategy.is_scaled and not keeps_quality(profile, cohort):
         return False

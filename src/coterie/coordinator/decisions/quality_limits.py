@@ -16,6 +16,7 @@ from coterie.planner.cost.drift import (
     full_gain,
     load_of,
     max_job_steps,
+    suits_sparse_model,
 )
 from coterie.planner.cost.member_trust import UpdateNorms
 from coterie.planner.cost.noise_scale import signal_to_noise
@@ -49,6 +50,8 @@ def record_round(run: Run, reports: Iterable[RoundReport]) -> None:
             load /= SINGLE_STEP_FACTOR
         if math.isfinite(drift + loss + load):
             meter.add(drift, loss, load, run.learning_rate, len(trained), step)
+    if meter.is_known and all(each.is_sparse for _, each in trained):
+        _check_sparse_model(run, len(trained))
 
     updates = [UpdateNorms(*report.norms) for report, _ in trained if report.norms]
     if len(updates) > 1 and (signal := signal_to_noise(updates)) is not None:
@@ -56,6 +59,16 @@ def record_round(run: Run, reports: Iterable[RoundReport]) -> None:
         num_gradients = fmean([max(1.0, each.num_gradients) for _, each in trained], samples)
         batch_factor = sum(samples) / num_steps / run.job.batch
         run.measurements.noise.add(signal / num_gradients, batch_factor, step)
+
+
+def _check_sparse_model(run: Run, num_agents: int) -> None:
+    """Have `auto` take exact steps from now on, if local steps would harm rare features."""
+    planning = run.planning
+    if planning.requested_strategy or planning.is_unstable or run.job.trade_quality:
+        return
+    if not suits_sparse_model(_with_current_limits(run), num_agents):
+        planning.is_unstable = True
+        planning.replan_cause = "local steps at this learning rate would harm the embeddings"
 
 
 def limit_queues(run: Run) -> None:
@@ -80,7 +93,8 @@ def limit_queues(run: Run) -> None:
     allowed_samples = min(allowed_samples, meter.trusted_steps * batch)
     queues.max_round_samples = max(allowed_samples, MIN_ROUND_STEPS * batch)
 
-    gain = full_gain(num_agents)
+    # The gain makes up for a larger batch. With the job's own, it would only raise the user's rate.
+    gain = full_gain(min(num_agents, max(1.0, batch / world.batch)))
     for_drift = gain * math.sqrt((world.max_load or math.inf) / _shortest_load(run))
     for_noise = gain * (world.max_batch_factor or 1.0) * world.batch / batch
     # A gain below 1 would skip a part of the user's schedule, such as its warm-up.
@@ -131,6 +145,8 @@ def is_plan_unsafe(run: Run) -> bool:
     planning = run.planning
     if planning.requested_strategy:
         return False
+    if planning.is_unstable:
+        return True
     return not planning.is_scaled or bool(_exceeded_in(run, planning.decisions[-1].world))
 
 

@@ -38,7 +38,7 @@ class PlanningState:
         self.decisions: list[Decision] = []
         self.draft: Decision | None = None  # of the first plan, from before its group was formed
         self.equal_shares_per_s: float | None = None  # predicted for equal shares under the plan
-        self.is_unstable = False  # whether training has diverged, so that `auto` stays exact
+        self.is_unstable = False  # whether training has proved too fragile for inexact steps
         self.is_approximate = False  # whether `auto` has used an approximate strategy
         self.announced_efficiency = 1.0  # see `quality_notice`
         self.logged_quorum = 0

@@ -209,6 +209,9 @@ class Run(BaseRun):
             share_slack=0.0 if self.job.deterministic else share_slack(costs, batch),
             trades_quality=self.job.trade_quality,
             can_scale_steps=all(m.ready.can_scale_steps for m in members if m.ready),
+            has_batch_norm=any(m.ready.has_batch_norm for m in members if m.ready)
+            and not (self.job.trade_quality or self.planning.requested_strategy),
+            has_padding_row=any(m.ready.has_padding_row for m in members if m.ready),
             has_only_gpus=all(m.hello.device != "cpu" for m in members),
         )
         return self.with_quality_limits(

@@ -86,6 +86,11 @@ class UpdateStats:
             self._alignments.append(norms.alignment)
             self._cosines.append(cosine)
 
+    def keep_last_norm(self) -> None:
+        """Forget the sizes of all earlier updates."""
+        while len(self._norms) > 1:
+            self._norms.popleft()
+
     @property
     def norm(self) -> float | None:
         """The median norm of the updates, or None after too few reports."""

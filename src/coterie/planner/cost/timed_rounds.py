@@ -28,6 +28,7 @@ from coterie.planner.cost.drift import (
 )
 from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
 from coterie.planner.cost.statistical_efficiency import conservative_efficiency
+from coterie.sync.codecs import RotatedSign
 from coterie.world import FIRST_SYNC_OVERHEAD_S, GPU_ROUND_MEMORY_FACTOR, Option, World
 
 MIN_ROUND_S = 0.1  # The coordinator takes part in every round.
@@ -108,11 +109,15 @@ def keeps_quality(profile: StrategyProfile, cohort: Cohort) -> bool:
         return False  # A smaller batch than the job's would add noise to every step.
     if world.run_steps < MIN_RUN_STEPS:
         return False
+    if world.has_padding_row and isinstance(profile.strategy.codec, RotatedSign):
+        return False
     if profile.strategy.has_single_steps:
         return cohort.batch <= world.batch and cohort.step_s >= MIN_ROUND_S / 2
     if cohort.batch - rounding > max_total_batch(world):
         return False
-    return profile.steps_per_sync * cohort.batch <= _max_samples(cohort)
+    # Faster agents take more steps during those of the slowest.
+    shortest = round(MIN_ROUND_STEPS * cohort.step_s * sum(cohort.own_speeds_per_s))
+    return max(shortest, profile.steps_per_sync * cohort.batch) <= _max_samples(cohort)
 
 
 def max_total_batch(world: World) -> float:

@@ -109,6 +109,7 @@ class ScaledRound(NamedTuple):
     drift: float | None  # is None if it took no step during the exchange
     load: NonNegative  # the sum of gain² · job steps over its steps
     num_gradients: NonNegative  # whose noise its update averages, through steps and momentum
+    is_sparse: bool = False  # whether Adam trains almost only rare features
 
 
 class TrainedEpoch(NamedTuple):
