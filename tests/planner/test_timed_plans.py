@@ -160,3 +160,34 @@ def test_single_steps_use_one_bit_only_where_that_saves_time(spare_bytes, bytes_
     chosen = parse(decide(given, Layout(("w",), ((20_000_000,),)), 1, "start").chosen.strategy)
     assert chosen.steps_per_sync == 1
     assert type(chosen.codec) is codec
+
+
+def test_a_padding_row_is_not_sent_in_one_bit():
+    devices = tuple(Device(f"gpu{i}", 0.2, 1 / BATCH, 4096) for i in range(8))
+    links = tuple(Link(a.name, b.name, 1e-4, 1e6) for a, b in combinations(devices, 2))
+    given = replace(world(devices, max_load=1.0), links=links)
+    codecs = [
+        type(parse(choose(replace(given, has_padding_row=each)).chosen.strategy).codec)
+        for each in (False, True)
+    ]
+    assert codecs[0] is RotatedSign is not codecs[1]
+
+
+@pytest.mark.parametrize("max_load", [1.0, None])
+def test_batch_norm_keeps_sixteen_samples_for_each_agent(max_load):
+    devices = tuple(Device(f"gpu{i}", 0.05, 1 / 32, 4096) for i in range(8))
+    given = replace(world(devices, max_load=max_load, max_batch_factor=1.0), batch=32)
+    assert len(choose(given).chosen.shares) == 8
+    decision = choose(replace(given, has_batch_norm=True))
+    assert len(decision.chosen.shares) == 2
+    assert "BatchNorm needs about 16 samples on each agent" in " ".join(decision.reasons)
+    assert len(choose(replace(given, has_batch_norm=True, use_all=True)).chosen.shares) == 8
+
+
+def test_the_slowest_step_bounds_a_round_from_below():
+    devices = tuple(Device(f"gpu{i}", 0.15 * k, 0.85 * k / BATCH) for i, k in enumerate((1, 1, 9)))
+    given = world(devices, num_steps=6 * MIN_ROUNDS, use_all=True)
+    chosen = choose(given).chosen
+    steps_s = {each: each.step_s(chosen.shares[each.name]) for each in devices}
+    samples_per_s = sum(chosen.shares[each.name] / step_s for each, step_s in steps_s.items())
+    assert 2 * max(steps_s.values()) * samples_per_s <= 6 * BATCH + 1

@@ -41,9 +41,9 @@ def test_the_residual_and_the_momentum_outlast_new_settings():
     assert carried[-1] is memory[-1] is not None
 
 
-def test_another_codec_starts_without_a_residual():
+def test_another_codec_sends_the_residual_of_the_previous_one():
     memory, carried, _ = carry((8, INT8, 0.5), (8, INT4, 0.5))
-    assert carried[1] is not memory[1]
+    assert carried[1] is memory[1]
     assert carried[-1] is memory[-1]
 
 

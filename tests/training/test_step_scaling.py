@@ -1,5 +1,7 @@
 """A scaled step moves a model as far as the job's steps that it stands for."""
 
+from functools import partial
+
 import pytest
 import torch
 from torch import nn
@@ -31,6 +33,24 @@ def test_a_quarter_of_the_batch_and_half_of_the_steps_go_as_far(kind, decay):
     alone = distance(make_optimizer, StepScale(1.0, 1.0), 0.2 + 2 * noise)
     scaled = distance(make_optimizer, StepScale(2.0, 0.5), 0.2 + 4 * noise[:100])
     assert scaled == pytest.approx(alone, rel=0.08)
+
+
+@pytest.mark.parametrize(
+    "make_optimizer",
+    [
+        partial(torch.optim.SGD, lr=1e-3, momentum=0.95),
+        partial(torch.optim.SGD, lr=1e-3, momentum=0.95, dampening=0.5),
+        partial(torch.optim.SGD, lr=1e-3, momentum=0.95, nesterov=True),
+        partial(torch.optim.Adam, betas=(0.95, 0.999)),
+    ],
+    ids=["sgd", "dampening", "nesterov", "adam"],
+)
+def test_long_steps_follow_a_turning_gradient_as_soon_as_the_jobs_steps(make_optimizer):
+    gradients = torch.ones(400, 1, dtype=torch.float64)
+    gradients[300:] = -1
+    alone = distance(make_optimizer, StepScale(1.0, 1.0), gradients)
+    scaled = distance(make_optimizer, StepScale(4.0, 1.0), gradients[::4])
+    assert scaled == pytest.approx(alone, rel=0.04)
 
 
 def test_adams_first_step_is_not_lengthened_for_noise():

@@ -166,7 +166,8 @@ def _explain_shares(world: World, chosen: PricedStrategy) -> str:
         factor = sum(shares.values()) / world.batch
         return (
             f"The batch sizes ({listed}) add up to {factor:.2g} times the job's {world.batch}, and "
-            f"each step goes up to {factor * full_gain(factor):.2g} times as far as the job's."
+            f"each step goes up to {factor * full_gain(factor):.2g} times as far as the job's, "
+            "with a shorter momentum."
         )
     if chosen.profile.strategy.is_timed:
         return f"With these batch sizes ({listed}), each agent takes steps at its own pace."

@@ -12,7 +12,7 @@ from coterie.coordinator.decisions.outlier_members import (
     record_norms,
     update_trust,
 )
-from coterie.planner.cost.member_trust import UpdateNorms, UpdateStats
+from coterie.planner.cost.member_trust import UpdateNorms, UpdateStats, find_outliers
 from coterie.transport.control import messages
 
 ENDLESS = {"epochs": 1e4}
@@ -132,6 +132,14 @@ def test_the_old_updates_of_an_idle_member_are_forgotten(harness):
     feed(h, 3, a=1.0, b=1.0, idle=40.0)
     update_trust(h.run)
     assert h.run.measurements.update_stats.keys() == {"a", "b"}
+
+
+def test_a_newcomer_is_not_compared_with_the_others_earlier_updates(harness):
+    h = harness(until=ENDLESS).run_until_training()
+    feed(h, 30, a=1.0, b=1.0)
+    feed(h, 1, a=8.0, b=8.0)
+    feed(h, 3, a=8.0, b=8.0, c=8.0)
+    assert not find_outliers(h.run.measurements.update_stats)
 
 
 def test_updates_that_momentum_links_count_once_for_the_direction():

@@ -150,6 +150,34 @@ def test_rounds_without_a_measurement_do_not_keep_the_rate_low(monkeypatch):
     assert loss_of(train(LOW_SGD, gpus("ab"))) <= 1.02 * loss_of(train(LOW_SGD, gpus("a")))
 
 
+def factorisation(rate):
+    generator = torch.Generator().manual_seed(0)
+    pairs = torch.randint(200, (NUM_STEPS * BATCH + 500, 2), generator=generator)
+    targets = torch.randn(200, 2, generator=generator)[pairs].prod(1).sum(1)
+    parts = (TensorDataset(pairs[each], targets[each]) for each in (slice(500, None), slice(500)))
+    task = Supervised("ratings", Factors, *parts, nn.functional.mse_loss)
+    return LearnerSetup(task, partial(torch.optim.Adam, lr=rate))
+
+
+class Factors(nn.Embedding):
+    def __init__(self):
+        super().__init__(200, 8)
+
+    def forward(self, pairs):
+        return super().forward(pairs).prod(1).sum(1)
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize(("rate", "turns_exact"), [(1e-3, False), (0.2, True)])
+def test_adam_on_embeddings_takes_local_steps_only_at_a_low_rate(rate, turns_exact):
+    given = job(strategy="auto", batch=BATCH, until={"epochs": 1})
+    result = simulate(given, factorisation(rate), gpus("abcd"))
+    causes = [event["cause"] for event in of_kind(result, "decision")]
+    assert any("harm the embeddings" in each for each in causes) == turns_exact
+    assert (plans(result)[-1]["strategy"] == "chain(Reduce())") == turns_exact
+    assert audit(result.events).is_exact
+
+
 def test_an_optimizer_that_cannot_be_scaled_keeps_exact_steps():
     result = train(torch.optim.Adagrad, gpus("ab"), until={"epochs": 0.4}, agents={"use_all": True})
     assert not any(parse(plan["strategy"]).has_local_steps for plan in plans(result))
