@@ -13,8 +13,8 @@ from torch import Tensor
 
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.file_sender import FileSender
-from coterie.agents.runtime.step_delay import StepDelay
 from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
+from coterie.machine.compute.step_delay import StepDelay
 from coterie.machine.compute.torch_device import device_time_s
 from coterie.machine.network.addresses import host_of, peer_endpoint, time_dials
 from coterie.transport.control.channel import ControlClient, Inbox, messages_before

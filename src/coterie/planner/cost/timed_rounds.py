@@ -116,7 +116,7 @@ def keeps_quality(profile: StrategyProfile, cohort: Cohort) -> bool:
     if cohort.batch - rounding > max_total_batch(world):
         return False
     # Faster agents take more steps during those of the slowest.
-    shortest = round(MIN_ROUND_STEPS * cohort.step_s * sum(cohort.own_speeds_per_s))
+    shortest = round(MIN_ROUND_STEPS * cohort.step_s * sum(cohort.own_speeds_per_s), 0)
     return max(shortest, profile.steps_per_sync * cohort.batch) <= _max_samples(cohort)
 
 
