@@ -519,8 +519,8 @@ class Strategy:
         if isinstance(old_outer, Outer) and isinstance(outer, Outer) and old_outer.momentum:
             known[outer] = memory[-1] if outer.momentum else None
         old_pack, pack = previous.pack, self.pack
-        has_feedback = isinstance(old_pack, ErrorFeedback) and isinstance(pack, ErrorFeedback)
-        if has_feedback and previous.codec and self.codec:
+        has_codecs = previous.codec is not None and self.codec is not None
+        if has_codecs and isinstance(old_pack, ErrorFeedback) and isinstance(pack, ErrorFeedback):
             known[pack] = known[old_pack]
         return tuple(
             known[each] if each in known else each.init(layout, like) for each in self.transforms
