@@ -213,7 +213,8 @@ class SparseAdam(torch.optim.Adam):
             self._view_state(params)  # The state is new, or was loaded.
         this_device().enqueue("optimizer", self._work_s)
         gradient = float(last.grad[0])
-        self._noise.uniform_(-0.5, 0.5, generator=torch.Generator().manual_seed(hash(gradient)))
+        generator = torch.Generator().manual_seed(round(1e6 * gradient))
+        self._noise.uniform_(-0.5, 0.5, generator=generator)
         self._directions[-1 - len(self.state[last])][0] = 1.0  # The test loss falls with it.
         length = self.param_groups[0]["lr"] * gradient
         torch._foreach_sub_(self._views, self._directions, alpha=length)
