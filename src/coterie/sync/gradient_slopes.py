@@ -25,7 +25,7 @@ class _Counts:
 
 
 class GradientSlopes:
-    """Counts each agent's slopes. See `training.gradient_check` for what they measure.
+    """Counts each agent's gradient checks, whose slope is about 1, or -1 for a wrong sign.
 
     >>> slopes = GradientSlopes()
     >>> for name, slope in [("a", 1.0), ("b", -1.0)] * 3:

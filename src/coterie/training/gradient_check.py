@@ -35,7 +35,7 @@ class GradientCheck:
         self._num_unchecked_steps = 0
 
     def count_step(self) -> bool:
-        """Count a step, and return whether it is to be checked."""
+        """Count a step, and return whether to test the sign of its gradient."""
         self._num_unchecked_steps += 1
         if self._num_checks < NUM_DECISIVE_SLOPES or 0 < self._num_reversed < NUM_DECISIVE_SLOPES:
             return True

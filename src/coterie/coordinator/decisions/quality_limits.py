@@ -62,7 +62,7 @@ def record_round(run: Run, reports: Iterable[RoundReport]) -> None:
 
 
 def _check_sparse_model(run: Run, num_agents: int) -> None:
-    """Have `auto` take exact steps from now on, if local steps would harm rare features."""
+    """Switch `auto` to all-reduce for good, if local steps would harm the model's embeddings."""
     planning = run.planning
     if planning.requested_strategy or planning.is_unstable or run.job.trade_quality:
         return

@@ -339,7 +339,7 @@ def _optimizer_needs(run: Run) -> tuple[bool, bool]:
 
 
 def _must_train_alone(run: Run, world: World) -> bool:
-    """Return whether a group could only take local steps that the user has not accepted."""
+    """Return whether the optimizer needs a closure, and `auto` must therefore use one agent."""
     ready = [member.ready for member in run.membership.members.values() if member.ready]
     has_closure = any(each.needs_closure and not each.collects_samples for each in ready)
     return has_closure and len(world.devices) > 1 and not (run.job.trade_quality or run.job.script)

@@ -23,7 +23,7 @@ def timing_command() -> Iterator[None]:
 
 
 def note_group_start() -> None:
-    """Note that a timed command begins with work that one agent alone would not need."""
+    """Record when a group's processes begin to start, which one agent would not wait for."""
     if VARIABLE in os.environ:
         os.environ.setdefault(GROUP_VARIABLE, str(time.monotonic()))
 
