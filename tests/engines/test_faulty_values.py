@@ -31,6 +31,7 @@ TIMED = "chain(Timed(4), ErrorFeedback(Int4()), Reduce(), Outer(0.9, 0.3, nester
 SERVER = "chain(Reduce(transport='server'))"
 SCALED = "chain(Timed({}, batch={}, scaled=True), {}Reduce(), Outer(1.0))"
 SHORTEST = SCALED.format(1, 16, "")
+ONE_BIT = SCALED.format(1, 16, "ErrorFeedback(RotatedSign()), ")
 # `auto` chooses among these, and changes between them.
 STRATEGIES = [
     "auto",
@@ -69,7 +70,7 @@ def rare_samples():
 
 class Fault(NamedTuple):
     agent: str
-    place: str  # "outputs", "activations" or "gradient"
+    place: str  # "outputs", "activations", "gradient" or "rows"
     factor: float
     first_step: int  # in steps of a third of the batch
     num_steps: int = FOREVER
@@ -89,6 +90,9 @@ class Fault(NamedTuple):
             if self.place == "gradient":
                 outputs.register_hook(lambda gradient: gradient * self.factor)
                 return outputs
+            if self.place == "rows":  # The first rows no longer match their labels.
+                num = round(self.factor * len(outputs))
+                return torch.cat([outputs[:num].roll(1, 0), outputs[num:]])
             return outputs * self.factor
 
         def begin_faulty(member):
@@ -243,6 +247,21 @@ def test_an_exact_group_that_diverges_goes_back_and_keeps_its_checkpoints(monkey
 def test_an_agent_with_inverted_outputs_is_left_out(monkeypatch, strategy):
     """Its values have the usual size, so only their direction reveals it."""
     assert blamed(check(monkeypatch, Fault("b", "outputs", -1, 100), strategy, "sgd")) == {"b"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fraction", [0.25, 1.0])
+@pytest.mark.parametrize("strategy", ["auto", "all-reduce", ONE_BIT])
+def test_an_agent_with_mismatched_labels_is_left_out(monkeypatch, strategy, fraction):
+    events = check(monkeypatch, Fault("b", "rows", fraction, 40), strategy, "sgd")
+    assert blamed(events) == {"b"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["gradient", "outputs"])
+@pytest.mark.parametrize("factor", [-1, 30, 1e6])
+def test_a_fault_is_found_in_steps_of_one_bit(monkeypatch, place, factor):
+    assert blamed(check(monkeypatch, Fault("b", place, factor, 100), ONE_BIT, "sgd")) == {"b"}
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 
+from coterie.coordinator.decisions.quality_limits import protect_embeddings
 from coterie.coordinator.mismatches import find_difference, find_mismatch, note_reference
 from coterie.coordinator.owners import check_sources
 from coterie.coordinator.rounds.frozen_weights import files_for_welcome
@@ -108,6 +109,8 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
             run.fail(GRADIENT_HOOK_ERROR)
             return
         _adopt_task(run, ready)
+        if ready.has_fragile_embeddings and is_shared:
+            protect_embeddings(run)
     _warn_about_own_tensors(run, name, ready)
     note_reference(run, name, ready)
     member = membership.members[name]

@@ -61,7 +61,7 @@ from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
 from coterie.training.gradient_check import GradientCheck, measure_slope
-from coterie.training.layer_needs import has_batch_norm, has_padding_row
+from coterie.training.layer_needs import has_batch_norm, has_fragile_embeddings, has_padding_row
 from coterie.training.loss_scale import LossScale
 from coterie.training.optimizer_settings import SETTINGS_KEY, describe_settings, keeping_changes
 from coterie.training.optimizer_state import (
@@ -250,6 +250,7 @@ class ModelLearner:
             can_scale_steps=can_scale_steps(self.optimizer),
             # A script's agents normalise over the whole batch together.
             has_batch_norm=self.setup.user_loop is None and has_batch_norm(self.model),
+            has_fragile_embeddings=has_fragile_embeddings(self.model, self.optimizer),
             has_padding_row=has_padding_row(self.model),
             schedule_follows=followed_by(self.scheduler),
             order_digest=self.order_digest,

@@ -8,7 +8,7 @@ from dataclasses import replace
 from statistics import fmean
 from typing import Any
 
-from coterie.coordinator.decisions.outlier_members import record_norms
+from coterie.coordinator.decisions.outlier_members import record_loss, record_norms
 from coterie.coordinator.state.agents import AgentRecord, StageBaseline
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import Measurements
@@ -76,6 +76,7 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
         if not (update_core_grant(run, name, report.cores) or _is_storing(run, name)):
             _record_timings(run, name, report)
     record_norms(run, name, report)
+    record_loss(run, name, report)
     if report.regroup_gap_s and report.trained is not None:  # The agent has timed its own pause.
         for pauses_s in run.progress.recovery_pauses[-1:]:
             pauses_s[name] = report.regroup_gap_s

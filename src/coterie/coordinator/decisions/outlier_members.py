@@ -58,6 +58,19 @@ def record_norms(run: Run, name: str, report: RoundReport) -> None:
     measurements.update_stats[name].add(norms, num_local_steps)
 
 
+def record_loss(run: Run, name: str, report: RoundReport) -> None:
+    """Record an agent's loss, if its samples are drawn like those of the other agents."""
+    member = run.membership.members.get(name)
+    if member is None or member.ready is None or not (report.num_samples and report.num_steps):
+        return
+    if not run.has_plain_loss or run.job.has_owners or member.ready.fixed_rounds == "stream":
+        return
+    if member.ready.sample_costs and report.trained is None:  # A batch is divided by length.
+        return
+    rounds = report.first_round, report.last_round
+    run.measurements.losses.add(name, rounds, report.loss, report.num_samples / report.num_steps)
+
+
 def record_slopes(run: Run, name: str, message: GradientsChecked) -> None:
     """Record an agent's gradient checks, and stop any agent whose gradients have the wrong sign."""
     for slope in message.slopes:
@@ -86,6 +99,8 @@ def update_trust(run: Run) -> str:
         del stats[name]
     has_dynamic_steps = strategy.local_steps is not None and strategy.local_steps.has_dynamic_steps
     outliers = find_outliers(stats, has_dynamic_steps=has_dynamic_steps)
+    for name, excess in run.measurements.losses.high(group.members).items():
+        outliers[name] = 0.0, f"its loss is {excess:.0%} higher than the others'"
     excluded = [name for name in sorted(outliers) if _try_exclude(run, name, *outliers[name])]
     for name in () if run.job.exact else sorted(stats.keys() - {*excluded, *readmitted}):
         _set_trust(run, name, *outliers.get(name, (1.0, "its updates no longer deviate")))

@@ -21,11 +21,13 @@ from coterie.planner.cost.drift import (
 from coterie.planner.cost.member_trust import UpdateNorms
 from coterie.planner.cost.noise_scale import signal_to_noise
 from coterie.planner.cost.timed_rounds import max_total_batch
+from coterie.runs.log import events
 from coterie.transport.control.messages import RoundReport
 from coterie.transport.control.timed_messages import LeaseScaling
 from coterie.world import World
 
 MAX_LOAD_EXCESS, MAX_BATCH_EXCESS = 1.5, 1.2  # The limits are noisy, so a plan may exceed them.
+HARMS_EMBEDDINGS = "local steps at this learning rate would harm the embeddings"
 MIN_RELAXATION = 1.2  # of a limit, for it to be named as the cause of a new plan
 
 
@@ -50,8 +52,9 @@ def record_round(run: Run, reports: Iterable[RoundReport]) -> None:
             load /= SINGLE_STEP_FACTOR
         if math.isfinite(drift + loss + load):
             meter.add(drift, loss, load, run.learning_rate, len(trained), step)
-    if meter.is_known and all(each.is_sparse for _, each in trained):
-        _check_sparse_model(run, len(trained))
+    is_sparse = meter.is_known and all(each.is_sparse for _, each in trained)
+    if is_sparse and not suits_sparse_model(_with_current_limits(run), len(trained)):
+        protect_embeddings(run)
 
     updates = [UpdateNorms(*report.norms) for report, _ in trained if report.norms]
     if len(updates) > 1 and (signal := signal_to_noise(updates)) is not None:
@@ -61,14 +64,16 @@ def record_round(run: Run, reports: Iterable[RoundReport]) -> None:
         run.measurements.noise.add(signal / num_gradients, batch_factor, step)
 
 
-def _check_sparse_model(run: Run, num_agents: int) -> None:
-    """Switch `auto` to all-reduce for good, if local steps would harm the model's embeddings."""
+def protect_embeddings(run: Run) -> None:
+    """Switch `auto` to all-reduce for good, because local steps would harm the model."""
     planning = run.planning
     if planning.requested_strategy or planning.is_unstable or run.job.trade_quality:
         return
-    if not suits_sparse_model(_with_current_limits(run), num_agents):
-        planning.is_unstable = True
-        planning.replan_cause = "local steps at this learning rate would harm the embeddings"
+    planning.is_unstable = True
+    if planning.plan is not None:
+        planning.replan_cause = HARMS_EMBEDDINGS
+    elif not run.job.exact:
+        run.outbox.log(events.Note(text=f"`auto` takes exact steps, because {HARMS_EMBEDDINGS}."))
 
 
 def limit_queues(run: Run) -> None:

@@ -7,6 +7,7 @@ from functools import lru_cache
 from coterie.leases import EpochPart
 from coterie.planner.cost.bandit import Bandit
 from coterie.planner.cost.drift import DriftMeter
+from coterie.planner.cost.member_losses import MemberLosses
 from coterie.planner.cost.member_trust import Exclusion, UpdateStats
 from coterie.planner.cost.noise_scale import NoiseMeter
 from coterie.planner.cost.round_errors import FluctuationMeter, PredictionErrors
@@ -125,6 +126,7 @@ class Measurements:
         self.bandit = Bandit()  # results of strategy trials
         self.total_trial_s = 0.0
         self.update_stats: dict[str, UpdateStats] = {}  # by member: deviation from the others
+        self.losses = MemberLosses()
         self.slopes = GradientSlopes()
         # The statistical efficiency of strategies, from the losses.
         self.efficiency = EfficiencyTracker()

@@ -175,6 +175,7 @@ class TaskReady(WireMessage):
     rates_fall: bool = False  # learning rates decay, so later steps cannot undo an overshoot
     can_scale_steps: bool = False  # whether the optimizer suits scaled timed rounds
     has_batch_norm: bool = False  # that sees only an agent's part of a batch
+    has_fragile_embeddings: bool = False  # which not even one local step may train
     has_padding_row: bool = False  # in an embedding, which must not change
     schedule_follows: Literal["nothing", "loss", "scores"] = "nothing"  # per epoch
     signature: Signature = Signature()  # stored for prediction, export and serving
