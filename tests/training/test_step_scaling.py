@@ -49,8 +49,17 @@ def test_long_steps_follow_a_turning_gradient_as_soon_as_the_jobs_steps(make_opt
     gradients = torch.ones(400, 1, dtype=torch.float64)
     gradients[300:] = -1
     alone = distance(make_optimizer, StepScale(1.0, 1.0), gradients)
-    scaled = distance(make_optimizer, StepScale(4.0, 1.0), gradients[::4])
+    scaled = distance(make_optimizer, StepScale(4.0, 1.0, num_steps=100), gradients[::4])
     assert scaled == pytest.approx(alone, rel=0.04)
+
+
+def test_the_momentum_is_the_users_own_once_it_remembers_little_of_the_run():
+    optimizer = torch.optim.Adam([nn.Parameter(torch.ones(1))])
+    momenta = []
+    for num_steps in (100, 600, 1000):
+        with scaled_step(optimizer, StepScale(8.0, 1.0, num_steps=num_steps)):
+            momenta.append(optimizer.param_groups[0]["betas"][0])
+    assert momenta == pytest.approx([0.8, 1 - 8 / 60, 0.9])
 
 
 def test_adams_first_step_is_not_lengthened_for_noise():

@@ -7,7 +7,8 @@ divided by the same factor. This changes nothing for SGD. It also keeps gradient
 second moment valid when the batch size changes.
 
 Momentum would remember several times as many samples, so that the model would follow its gradients
-late. It is therefore shortened, while a steady gradient still moves the model as far.
+late. Early in a run, when they change quickly, it is therefore shortened. A steady gradient still
+moves the model as far.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from coterie.machine.dependencies.torch_internals import foreach_mul_
 
 # Adam's first steps have the full length whatever the noise, so they need no compensation for it.
 NUM_FIRST_STEPS = 24
+MAX_MEMORY_FRACTION = 0.1  # of the steps so far, which the momentum may remember unshortened
 MIN_MOMENTUM = 0.8  # Long steps need some momentum to stay stable, and to smooth their noise.
 
 
@@ -41,9 +43,9 @@ def can_scale_steps(optimizer: Optimizer) -> bool:
     return isinstance(optimizer, SGD | Adam)
 
 
-def momentum_steps(optimizer: Optimizer, progress: float) -> float:
+def momentum_steps(optimizer: Optimizer, scale: StepScale) -> float:
     """Return the number of independent gradients that have as little noise as the momentum."""
-    momentum = _shortened(_momentum_of(optimizer.param_groups[0]), progress)
+    momentum = _shortened(_momentum_of(optimizer.param_groups[0]), scale)
     return (1 + momentum) / max(1e-3, 1 - momentum)
 
 
@@ -63,7 +65,7 @@ def scaled_step(optimizer: Optimizer, scale: StepScale) -> Iterator[None]:
         divisor += (1 - divisor) * max(0.0, 1 - scale.num_steps / NUM_FIRST_STEPS)
     originals = []
     for group in groups:
-        changes = _with_shorter_momentum(group, scale.progress)
+        changes = _with_shorter_momentum(group, scale)
         changes["lr"] = changes.get("lr", group["lr"]) * scale.progress / divisor
         changes["weight_decay"] = group["weight_decay"] * scale.gradient
         originals.append({key: group[key] for key in changes})
@@ -79,14 +81,16 @@ def _momentum_of(group: dict[str, Any]) -> float:
     return float(group["betas"][0] if "betas" in group else group["momentum"])
 
 
-def _shortened(momentum: float, progress: float) -> float:
-    return min(momentum, max(MIN_MOMENTUM, math.pow(momentum, progress)))
+def _shortened(momentum: float, scale: StepScale) -> float:
+    same_memory = math.pow(momentum, scale.progress)
+    harmless = 1 - scale.progress / max(1.0, MAX_MEMORY_FRACTION * scale.num_steps)
+    return min(momentum, max(MIN_MOMENTUM, same_memory, harmless))
 
 
-def _with_shorter_momentum(group: dict[str, Any], progress: float) -> dict[str, Any]:
+def _with_shorter_momentum(group: dict[str, Any], scale: StepScale) -> dict[str, Any]:
     """Return the settings that shorten a group's momentum, and keep its buffers' scale."""
     before = _momentum_of(group)
-    momentum = _shortened(before, progress)
+    momentum = _shortened(before, scale)
     if momentum == before:
         return {}
     if "betas" in group:

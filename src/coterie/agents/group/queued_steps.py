@@ -112,7 +112,7 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
         excess_cost=learner.excess_cost([indices]),
         padding_s=compute_s * learner.padding_fraction([indices]),
         load=load,
-        progress=scale.progress if scale else 1.0,
+        scale=scale,
     )
     queue.has_unfinished_step = False
     queue.batches.popleft()

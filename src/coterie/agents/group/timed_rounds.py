@@ -92,8 +92,9 @@ def _commit(
     report.trained = result.trained
     report.norms = result.norms
     load = sum(step.load for step in exchange.steps)
-    if load and exchange.update.is_averaged and not is_spoiled:
-        num_remembered = momentum_steps(member.learner.optimizer, exchange.steps[0].progress)
+    scale = exchange.steps[-1].scale if exchange.steps else None
+    if scale is not None and exchange.update.is_averaged and not is_spoiled:
+        num_remembered = momentum_steps(member.learner.optimizer, scale)
         num_gradients = num_remembered + len(exchange.steps) - 1
         is_sparse = member.learner.rare_features.is_model_sparse
         report.scaled = ScaledRound(drift, load, num_gradients, is_sparse)

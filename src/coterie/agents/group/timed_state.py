@@ -12,6 +12,7 @@ from coterie.sync.sample_queues import next_batch_size
 from coterie.training.global_buffers import GlobalBuffers
 from coterie.training.learner import ModelLearner
 from coterie.training.local_state import LocalState
+from coterie.training.step_scaling import StepScale
 from coterie.training.step_schedule import StepSchedule
 from coterie.transport.control.timed_messages import QueuedLease, QueueProgress
 
@@ -39,7 +40,7 @@ class TakenStep(NamedTuple):
     excess_cost: float  # see RoundReport
     padding_s: float
     load: float  # see ScaledRound
-    progress: float  # see StepScale
+    scale: StepScale | None
 
 
 class StepQueue:

@@ -53,7 +53,7 @@ def record_round(run: Run, reports: Iterable[RoundReport]) -> None:
         if math.isfinite(drift + loss + load):
             meter.add(drift, loss, load, run.learning_rate, len(trained), step)
     is_sparse = meter.is_known and all(each.is_sparse for _, each in trained)
-    if is_sparse and not suits_sparse_model(_with_current_limits(run), len(trained)):
+    if is_sparse and not suits_sparse_model(_with_current_limits(run), len(trained), step):
         protect_embeddings(run)
 
     updates = [UpdateNorms(*report.norms) for report, _ in trained if report.norms]

@@ -33,7 +33,7 @@ ROUND_GROWTH = 3.0  # of the first long rounds, whose drift is only extrapolated
 MAX_PROBE_EXCESS = 2.0  # of the limit, by the drift that is expected of a probe
 MAX_AGE_ROUNDS = 4  # of the longest kind, after which the drift is no longer known
 SINGLE_STEP_FACTOR = 2.5  # With momentum, longer rounds drift this much more for their load.
-SPARSE_LOAD_MARGIN = 1.5  # see `suits_sparse_model`
+SPARSE_LOAD_MARGIN, NUM_SPARSE_STEPS = 1.5, 500  # see `suits_sparse_model`
 MIN_AGE_STEPS = 20.0  # An earlier measurement ages like one at this step.
 
 
@@ -74,15 +74,16 @@ def is_drift_binding(world: World) -> bool:
     return max_job_steps(world, len(world.devices)) < world.run_steps / MIN_ROUNDS
 
 
-def suits_sparse_model(world: World, num_agents: int) -> bool:
+def suits_sparse_model(world: World, num_agents: int, step: int) -> bool:
     """Return whether local steps keep the quality if Adam trains almost only rare features.
 
     Each agent then has a second moment of its own few gradients, so even a single local step
     differs from one machine's. That is harmless only at a rate so low that the drift would allow
-    whole batches on all agents.
+    whole batches on all agents. The first steps need a margin, since they have the fewest.
     """
     whole_batches = load_of(num_agents, MIN_ROUND_STEPS * num_agents)
-    return (world.max_load or math.inf) >= SPARSE_LOAD_MARGIN * whole_batches
+    margin = SPARSE_LOAD_MARGIN if step < NUM_SPARSE_STEPS else 1.0
+    return (world.max_load or math.inf) >= margin * whole_batches
 
 
 @dataclass
