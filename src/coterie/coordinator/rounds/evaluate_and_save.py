@@ -370,17 +370,20 @@ def _saving_members(run: Run, sender: str) -> list[str]:
 
     Under the local steps that `auto` has chosen, each agent's optimizer differs, and uploading them
     can take long. An agent without a saved state resumes from another's, as a newcomer does.
+    Until a script has ended, each state also holds the position of that agent's loop.
     """
     members = run.membership.group.members
     strategy = run.planning.strategy
     ready = agent.ready if (agent := run.membership.members.get(sender)) else None
     is_plain = ready and not (ready.needs_closure or ready.fixed_rounds or ready.sources)
-    is_free = run.job.strategy == "auto" and not (run.job.script or run.planning.is_asynchronous)
+    has_own_loops = run.job.script is not None and not run.progress.script_end_reason
+    is_free = run.job.strategy == "auto" and not (has_own_loops or run.planning.is_asynchronous)
     differs = strategy and strategy.has_local_steps and strategy.worker_grouping is None
     is_shared = differs and strategy and strategy.exchange.has_consensus
     is_costly = has_large_state(run) or estimate_copy_cost(run).send_s > MAX_UPLOAD_S
     if is_plain and is_free and is_shared and is_costly:
-        return [name for name in members if name == sender or run.is_local(name)]
+        needed = sender, run.progress.main_agent
+        return [name for name in members if name in needed or run.is_local(name)]
     return [*members]
 
 
