@@ -15,16 +15,20 @@ CLUSTERS = {"fast": (1000, [1.0]), "slow": (100, [1.0]), "unequal": (1000, [1.0,
 
 
 def make_cluster(task: Task, kind: str, num_hosts: int) -> Cluster:
-    mbit, speeds = CLUSTERS[kind]
     model = resolve_name(task.model)()
     num_trained = sum(each.numel() for each in model.parameters() if each.requires_grad)
+    return cluster_for(task.num_steps, task.batch, num_trained, kind, num_hosts)
+
+
+def cluster_for(num_steps: int, batch: int, num_trained: int, kind: str, num_hosts: int) -> Cluster:
+    mbit, speeds = CLUSTERS[kind]
     machines = []
     for number in range(num_hosts):
-        step_ms = 1000 * ONE_HOST_S / task.num_steps / speeds[number % len(speeds)]
+        step_ms = 1000 * ONE_HOST_S / num_steps / speeds[number % len(speeds)]
         machine = {
             "name": f"host{number}",
             "overhead_ms": step_ms * FIXED_FRACTION,
-            "per_sample_ms": step_ms * (1 - FIXED_FRACTION) / task.batch,
+            "per_sample_ms": step_ms * (1 - FIXED_FRACTION) / batch,
         }
         machines.append(machine)
     links = {"default": {"mbit_per_s": mbit * num_trained / NUM_EXCHANGED}}

@@ -15,10 +15,11 @@ TIMED = "chain(Timed(2, scaled=True), Reduce(), Outer(1.0))"
 def test_a_script_that_has_ended_saves_one_state(harness, monkeypatch, has_ended, savers):
     monkeypatch.setattr(state_cost, "LARGE_STATE_BYTES", 0)
     h = harness(3, **SCRIPT_JOB)
-    h.num_script_epochs = 40
+    h.num_script_epochs, h.allows_timed = 40, True
     run = h.run_until_training().run
     run.job = run.job.model_copy(update={"strategy": "auto"})
     run.planning.plan = replace(run.planning.plan, strategy=TIMED)
+    run.own_agents = {"a"}
     run.progress.script_end_reason = "the script of a ended" if has_ended else ""
     request_checkpoint(run, is_final=has_ended)
     assert run.results.partial_checkpoint.meta["members"] == savers
