@@ -30,8 +30,8 @@ from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.transport.control import messages
 
-BATCH = 8
-STEPS_PER_HOST = 40  # in an epoch, whose whole order each simulated host stores
+BATCH = 512  # `auto` leaves out the hosts that its first steps have no samples for.
+SAMPLES_PER_HOST = 320  # in an epoch, whose whole order each simulated host stores
 COUNTS = ("calls", "messages", "message_bytes", "group_bytes", "log_bytes", "relayed_bytes")
 LEGEND = """
 `group_bytes` are those of the announcements of a group. `message_bytes` are those of all other
@@ -45,7 +45,7 @@ class MeteredRun(ClusterSimulation):
     heartbeat_s = messages.HEARTBEAT_S
 
     def __init__(self, num_hosts: int, strategy: str = "auto", counts_calls: bool = True) -> None:
-        num_train = num_hosts * STEPS_PER_HOST * BATCH
+        num_train = num_hosts * SAMPLES_PER_HOST
         train = TensorDataset(torch.ones(1, 1).expand(num_train, 1), torch.zeros(num_train).long())
         task = Supervised("scale", partial(nn.Linear, 1, 2), train, TensorDataset(*train[:BATCH]))
         keys = {"name": "scale", "task": dict.fromkeys(("model", "train", "test"), "unused:part")}

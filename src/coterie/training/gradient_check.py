@@ -17,11 +17,12 @@ from torch import Tensor, nn
 from coterie.machine.compute.torch_device import fork_random_state, is_out_of_memory
 from coterie.sync.gradient_slopes import MAX_REVERSED_SLOPE, NUM_DECISIVE_SLOPES
 from coterie.training.outliers import total_norm
+from coterie.training.serialization import is_plain
 
 # A check costs a forward pass, which is about a third of a step.
 USUAL_INTERVAL_STEPS, OPPOSED_INTERVAL_STEPS = 64, 8
 RISE = 0.02  # of the loss: more than rounding, and too little for the curvature to matter
-MAX_COPIED_VALUES = 1 << 24  # of the weights, and of the buffers
+MAX_COPIED_VALUES = 1 << 24  # of the weights, and of all other tensors
 
 
 class GradientCheck:
@@ -81,16 +82,19 @@ def measure_slope(model: nn.Module, loss: float, compute_loss: Callable[[], floa
 def _copyable(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
     num_values = 0
     for tensor in tensors:
-        if tensor.layout == torch.strided and num_values + tensor.numel() <= MAX_COPIED_VALUES:
+        if is_plain(tensor) and num_values + tensor.numel() <= MAX_COPIED_VALUES:
             num_values += tensor.numel()
             yield tensor
 
 
 @contextmanager
 def _restoring(model: nn.Module, parameters: list[Tensor]) -> Iterator[None]:
-    """Restore these parameters, and the buffers and attributes that a forward pass changes."""
+    """Undo the changes to these parameters, and those that a forward pass makes to the model."""
     modules = [(m, dict(vars(m)), dict(m.named_buffers(recurse=False))) for m in model.modules()]
-    tensors = [*parameters, *_copyable(sorted(model.buffers(), key=Tensor.numel))]
+    frozen = [each for each in model.parameters() if not each.requires_grad]
+    plain = [v for _, values, _ in modules for v in values.values() if type(v) is Tensor]
+    others = [*model.buffers(), *frozen, *(each for each in plain if not each.requires_grad)]
+    tensors = [*parameters, *_copyable(sorted(others, key=Tensor.numel))]
     copies = [each.detach().clone() for each in tensors]
     try:
         yield
@@ -101,5 +105,6 @@ def _restoring(model: nn.Module, parameters: list[Tensor]) -> Iterator[None]:
                 if getattr(module, name) is not buffer:
                     setattr(module, name, buffer)
         for tensor, copy in zip(tensors, copies, strict=True):
-            if tensor.shape == copy.shape and not tensor.equal(copy):  # Constants may be read-only.
+            # Constants in main memory may be read-only. A comparison would wait for a GPU.
+            if tensor.shape == copy.shape and not (tensor.is_cpu and tensor.equal(copy)):
                 tensor.detach().copy_(copy)
