@@ -8,6 +8,7 @@ import os
 import time
 from collections import Counter, defaultdict
 from pathlib import Path
+from traceback import walk_stack
 from typing import NamedTuple
 
 import torch
@@ -101,7 +102,13 @@ def install(folder, has_hooks=True, unit_s=0.0, fault_at=None, paces_evaluation=
         # This hook stands for the device. With one of the script's, no call would be divided.
         Probe.after_forward.__module__ = "torch"
         nn.modules.module.register_module_forward_hook(_probe.after_forward)
-        register_optimizer_step_post_hook(lambda *_: count("steps"))
+        register_optimizer_step_post_hook(_count_step)
+
+
+def _count_step(*_):
+    # An agent may time more steps than a short loop takes before its fault.
+    if not any("profiling" in Path(f.f_code.co_filename).parts for f, _ in walk_stack(None)):
+        count("steps")
 
 
 def count(counter):
