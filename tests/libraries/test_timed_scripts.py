@@ -54,7 +54,11 @@ def train(runs: Runs, options: dict[str, Any], *flags: str, **group: int) -> Non
 
 
 def assert_common_evaluations(runs: Runs) -> None:
-    evaluations = {(row["step"], row["loss"]) for row in rows(runs.shared, "evaluated")}
+    # A late agent's script passes over the earlier epochs with newer weights, and prints nothing.
+    first_steps = {row["pid"]: row["step"] for row in reversed(rows(runs.shared, "trained"))}
+    evaluated = rows(runs.shared, "evaluated")
+    evaluated = [row for row in evaluated if row["step"] >= first_steps.get(row["pid"], 0)]
+    evaluations = {(row["step"], row["loss"]) for row in evaluated}
     expected = sorted({row["step"] for row in rows(runs.plain, "evaluated")})
     assert sorted(step for step, _ in evaluations) == expected
     if (runs.plain / "trainer_state.json").exists():
