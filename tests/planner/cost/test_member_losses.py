@@ -26,6 +26,14 @@ def test_noisy_losses_name_nobody():
     assert not named(dict.fromkeys("abcd", (1.0, 2)), noise=1.0)
 
 
+def test_an_agent_that_is_often_a_little_higher_and_sometimes_far_lower_is_not_named():
+    losses = MemberLosses()
+    for number in range(100):
+        losses.add("a", (number, number), 1.0, 16)
+        losses.add("b", (number, number), 1.3 if number % 4 else 1.3**-3, 16)
+        assert not losses.high("ab")
+
+
 def test_another_batch_size_may_have_another_loss():
     assert not named({"a": (1.0, 32), "b": (1.0, 32), "c": (2.0, 4)})
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection
-from statistics import fmean, median_low, stdev
+from statistics import fmean, median, stdev
 
 NUM_COMPARED_ROUNDS = (10, 40)  # The first finds a clear excess soon, and the second a noisy one.
 MIN_EXCESS = 0.1  # of the others' loss; a slow agent's drift adds a few percent
@@ -56,11 +56,15 @@ class MemberLosses:
 
     def _compare_latest(self) -> None:
         for losses in self._latest.values():
-            if len(losses) > 1:
-                usual = median_low(losses.values())
-                for name, loss in losses.items():
-                    self._excesses[name].append(math.log(loss / usual))
-                    del self._excesses[name][: -max(NUM_COMPARED_ROUNDS)]
+            if len(losses) < 2:
+                continue
+            middle = median(map(math.log, losses.values()))
+            for name, loss in losses.items():
+                excess = math.log(loss) - middle
+                if len(losses) == 2:  # The other agent is twice as far as their middle.
+                    excess *= 2
+                self._excesses[name].append(excess)
+                del self._excesses[name][: -max(NUM_COMPARED_ROUNDS)]
         self._latest.clear()
 
 
