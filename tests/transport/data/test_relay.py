@@ -41,6 +41,7 @@ from coterie.transport.data.relay_chunks import (
     MessageChunk,
 )
 from coterie.transport.data.relay_window import MAX_WINDOW, WINDOW
+from tests.support.process_checks import wait_until
 
 DEADLINE_S = 30.0  # bounds a test that hangs; none waits for it otherwise
 KEYS, OTHER = CoordinatorKeys.make(), CoordinatorKeys.make()
@@ -217,8 +218,9 @@ def test_bytes_are_counted_with_their_headers(network: Network) -> None:
     bob.receive_message("c")
     head = HEADER.size + len("bob") + len("c")
     late_ack = len(MessageChunk(ACK, "bob").frames()[0])
-    counted = ann.sent_bytes - before - 2 * CHUNK_BYTES - 7 - 3 * head
-    assert counted in (0, late_ack)
+    expected = before + 2 * CHUNK_BYTES + 7 + 3 * head
+    wait_until(lambda: ann.sent_bytes >= expected)  # A chunk may arrive before it is counted.
+    assert ann.sent_bytes - expected in (0, late_ack)
     assert bob.received_bytes > 2 * CHUNK_BYTES + 7
 
 
