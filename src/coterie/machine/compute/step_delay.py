@@ -28,8 +28,14 @@ class StepDelay:
     def __init__(self) -> None:
         self._delay_s = 0.0
         self._is_on_cpu = best_device() == "cpu"  # A GPU computes while its thread has no core.
-        # Under a CPU quota, a thread waits this long for each second that it runs, even if alone.
-        self._throttled_ratio = max(0.0, torch.get_num_threads() / granted_cores() - 1)
+
+    @functools.cached_property
+    def _throttled_ratio(self) -> float:
+        """How long a thread waits under a CPU quota for each second that it runs, even if alone.
+
+        It is read at the first step, because a local agent gets its quota after it has started.
+        """
+        return max(0.0, torch.get_num_threads() / granted_cores() - 1)
 
     @contextmanager
     def measuring(self) -> Iterator[None]:
