@@ -31,9 +31,10 @@ class StepDelay:
 
     @functools.cached_property
     def _throttled_ratio(self) -> float:
-        """How long a thread waits under a CPU quota for each second that it runs, even if alone.
+        """The seconds for which a CPU quota pauses a thread per second that the thread runs.
 
-        It is read at the first step, because a local agent gets its quota after it has started.
+        One thread with half a core has a ratio of 1. The quota is read at the first measured
+        step, because a local agent gets its quota after it has started.
         """
         return max(0.0, torch.get_num_threads() / granted_cores() - 1)
 
