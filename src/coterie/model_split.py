@@ -153,6 +153,7 @@ class Training:
     compute_bits: int | None = None  # on a GPU, if the job fixes them
     always_recomputes: bool = False  # This and the next limit follow a lack of memory.
     max_micro_tokens: int | None = None
+    is_optimizer_fused: bool = True  # whether it needs no temporary values
 
 
 @dataclass(frozen=True)

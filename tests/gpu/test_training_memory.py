@@ -3,6 +3,7 @@
 import gc
 import json
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
@@ -66,7 +67,7 @@ def fine_tuner(folder, sizes, num_tokens, **options):
     tiny_llama.save_examples(folder / "data.jsonl", 8, num_tokens - 2)
     spec = LanguageModelSpec(model="base", train="data.jsonl", validation=0, max_length=4096)
     task = LanguageModel("tuned", spec.model_copy(update=options), str(folder))
-    return ModelLearner(LearnerSetup(task, torch.optim.AdamW, device="cuda"))
+    return ModelLearner(LearnerSetup(task, partial(torch.optim.AdamW, fused=True), device="cuda"))
 
 
 class MetaPeak(TorchDispatchMode):
@@ -189,7 +190,7 @@ def test_a_stage_takes_the_predicted_memory(gpu, tmp_path, shape):
     options = ShardOptions(bits or 32, lora, not bits, 0, "cuda", torch.bfloat16)
     before_bytes = allocated_bytes()
     shard = build_shard(source, place, open_weights(source), options)
-    optimizer = torch.optim.AdamW(shard.trained_parameters().values())
+    optimizer = torch.optim.AdamW(shard.trained_parameters().values(), fused=True)
     positions = torch.arange(mode.num_tokens)
 
     def forward():

@@ -9,6 +9,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError, format_size
 from coterie.machine.limits.resources import memory_available_bytes
 from coterie.model_split import ModelSize, Training
+from coterie.training.optimizer_choice import has_fused_optimizer
 
 
 def can_train_whole(job: Job, memory_bytes: int, gpu_bits: int = 0) -> bool:
@@ -42,7 +43,8 @@ def _size_and_work(job: Job) -> tuple[ModelSize, Training]:
     length = min(spec.planned_tokens, max_length(spec, job.root))
     size = model_size(ModelSource.of(spec, job.root), spec.lora)
     work = Training(job.batch * length, length, job.batch, trains_all=spec.lora is None)
-    return size, replace(work, compute_bits=spec.compute_bits)
+    is_fused = has_fused_optimizer(job)
+    return size, replace(work, compute_bits=spec.compute_bits, is_optimizer_fused=is_fused)
 
 
 def check_memory_limit(job: Job, limit_bytes: int | None) -> None:

@@ -36,6 +36,7 @@ from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import accept_single_sample
 from coterie.tasks.inputs.pipeline import InputPipeline
 from coterie.tasks.keras import KerasParts
+from coterie.training.optimizer_choice import chosen_optimizer
 from coterie.training.optimizer_state import needs_closure
 from coterie.training.random_state import initial_seed
 from coterie.training.record_privacy import check_private_model
@@ -73,7 +74,8 @@ class LocalTrainer:
         self.uploads = Compression.of_uploads(job, self.values.layout)
         self.downloads = Compression.of_downloads(job, self.values.layout)
         self._trainable = [p for p in self.model.parameters() if p.requires_grad]
-        self._make_optimizer = optimizer or functools.partial(instantiate, job.optimizer, job.root)
+        chosen = chosen_optimizer(job.task, job.optimizer)
+        self._make_optimizer = optimizer or functools.partial(instantiate, chosen, job.root)
         self._optimizer = self.new_optimizer()
         self._first_state = dict(self._optimizer.state)  # Adagrad starts with a state
         self._keras_parts = KerasParts(self.model, self._optimizer)

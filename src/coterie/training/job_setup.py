@@ -9,6 +9,7 @@ from coterie.errors import JobError
 from coterie.tasks.building.kinds import check_stop_conditions, from_spec
 from coterie.tasks.building.references import instantiate
 from coterie.training.learner import LearnerSetup
+from coterie.training.optimizer_choice import chosen_optimizer
 
 
 def setup_from_job(job: Job, device: str) -> LearnerSetup:
@@ -25,6 +26,7 @@ def setup_for_task(
 ) -> LearnerSetup:
     """Build the setup for one task, with the job's scheduler and seed."""
     scheduler = job.scheduler
+    optimizer = chosen_optimizer(spec, optimizer)
     return LearnerSetup(
         task=from_spec(name, spec, job.root),
         optimizer=lambda params: instantiate(optimizer, job.root, params),

@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
-from torch.optim import Optimizer
+from torch.optim import AdamW, Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from coterie.errors import CheckpointError, JobError
@@ -38,7 +38,7 @@ def load_optimizer_state(
 ) -> None:
     """Load the result of `optimizer_state`, or raise CheckpointError if it does not fit."""
     try:
-        optimizer.load_state_dict(state["optimizer"])
+        optimizer.load_state_dict(_keeping_fusion(optimizer, state["optimizer"]))
     except (ValueError, KeyError) as error:
         raise CheckpointError(
             f"The saved state of {type(optimizer).__name__} belongs to other parameters "
@@ -48,6 +48,14 @@ def load_optimizer_state(
         scheduler.load_state_dict(state["scheduler"])
     for name in COUNTS:
         setattr(progress, name, state[name])
+
+
+def _keeping_fusion(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
+    """Keep AdamW fused, although PyTorch would take its implementation from the saved state."""
+    if type(optimizer) is not AdamW or not optimizer.defaults["fused"]:
+        return saved
+    groups = [{**group, "fused": True, "foreach": None} for group in saved["param_groups"]]
+    return {**saved, "param_groups": groups}
 
 
 @functools.lru_cache(maxsize=64)

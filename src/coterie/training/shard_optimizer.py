@@ -11,6 +11,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from coterie.errors import JobError, quoted
+from coterie.training.optimizer_settings import DEVICE_KEYS
 from coterie.training.optimizer_state import needs_closure
 from coterie.types import Layout
 
@@ -45,7 +46,7 @@ def hyperparameters(optimizer: Optimizer) -> list[dict[str, Any]]:
 def set_hyperparameters(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]]) -> None:
     """Give an optimizer the settings that `hyperparameters` has returned for another one."""
     for group, settings in zip(optimizer.param_groups, groups, strict=True):
-        group.update({key: value for key, value in settings.items() if key != "params"})
+        group.update({key: value for key, value in settings.items() if key not in DEVICE_KEYS})
 
 
 def check_per_parameter(create: OptimizerFactory, layout: Layout) -> float:

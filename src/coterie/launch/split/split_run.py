@@ -41,6 +41,7 @@ from coterie.stages.training.task import SplitTask, optimizer_factory
 from coterie.tasks.datasets.columns import row_order_checksum
 from coterie.tasks.datasets.data_signature import describe_data
 from coterie.training.baseline import Baseline
+from coterie.training.optimizer_choice import has_fused_optimizer
 from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.sample_order import sample_order_of, shuffle_fingerprint
 from coterie.training.shard_optimizer import check_per_parameter, hyperparameters
@@ -136,6 +137,7 @@ class SplitLoop:
         context = FeedContext(pool, self._log_for_feed, lambda: run.is_interrupted, new_learner)
         self._feed = feed_of(task, context)
         work = replace(task.work, optimizer_values=self._optimizer_values)
+        work = replace(work, is_optimizer_fused=has_fused_optimizer(self._job))
         agents = self._job.agents
         engine = self._job.engine
         can_grow = agents.remote > 0 or (engine.kind == "ray" and engine.most != agents.local)

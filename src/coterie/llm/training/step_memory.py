@@ -138,8 +138,9 @@ def gpu_training_bytes(shards: Shards, work: Training, mode: StageMode) -> Matri
     in_block_SS = np.maximum(kept_SS, trained_SS) + (shards.num_blocks > 0) * block_bytes
     in_loss_SS = kept_SS + shards.has_ends * _loss_bytes(shards.size, work, mode)
     passes_SS = np.maximum(in_block_SS + _slice_bytes(shards.size, bits, mode), in_loss_SS)
-    # On a GPU, an optimizer computes the temporary values of all parameters at once.
-    update_SS = (1 + (work.optimizer_values > 1)) * trained_SS
+    # An optimizer that is not fused computes the temporary values of all parameters at once.
+    has_temporaries = work.optimizer_values > 1 and not work.is_optimizer_fused
+    update_SS = (1 + has_temporaries) * trained_SS
     peak_SS = np.maximum(passes_SS, update_SS)
     return np.asarray(held_SS + peak_SS)
 

@@ -112,7 +112,7 @@ def _state_values(shards: Shards, work: Training) -> Matrix:
     """Count the gradients, the optimizer's state, and the temporary values of its step."""
     if not work.trains_all:
         return (1 + work.optimizer_values) * shards.total("adapter_params")
-    temporary = 2 * shards.largest_tensor
+    temporary = 0.0 if work.is_optimizer_fused else 2 * shards.largest_tensor
     return (1 + work.optimizer_values) * shards.total("params") + temporary
 
 

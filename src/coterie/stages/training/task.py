@@ -15,6 +15,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.model_split import ModelSize, Shard, Training
 from coterie.stages.pool import RemoteAgent
 from coterie.tasks.building.references import instantiate
+from coterie.training.optimizer_choice import chosen_optimizer
 from coterie.training.shard_optimizer import OptimizerFactory
 from coterie.types import Layout
 
@@ -130,4 +131,4 @@ def split_task_type(job: Job) -> type[SplitTask]:
 def optimizer_factory(job: Job) -> OptimizerFactory:
     """Return the function that creates a job's optimizer."""
     assert job.optimizer is not None
-    return functools.partial(instantiate, job.optimizer, job.root)
+    return functools.partial(instantiate, chosen_optimizer(job.task, job.optimizer), job.root)
