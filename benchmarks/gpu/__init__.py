@@ -1,0 +1,1 @@
+"""Benchmarks on the emulated GPU, whose times are modelled and not measured."""
