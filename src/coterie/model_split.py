@@ -5,6 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from itertools import pairwise
 
+from coterie.errors import format_size
+
+STATE_BLOCK_VALUES = 256  # that share a scale in an optimizer's state of 8 bits
+# What such a state saves for each parameter, in values of float32. It has two moments.
+SAVED_STATE_VALUES = 2 * (1 - 1 / 4 - 1 / STATE_BLOCK_VALUES)
+
 
 @dataclass(frozen=True)
 class Shard:
@@ -44,6 +50,7 @@ class PartSize:
     score_heads: int = 0  # of attention without a fused kernel, which scores all pairs of tokens
     bytes_in_8_bits: int = 0  # of all weights after rounding to integers, or 0 if it is not known
     bytes_in_4_bits: int = 0
+    compact_params: int = 0  # those whose optimizer state may be stored in 8 bits
 
     def cached_values(self, context_tokens: int) -> tuple[int, int]:
         """Return the values that are cached per token and per sequence.
@@ -78,6 +85,11 @@ class ModelSize:
     def params(self) -> int:
         """The number of parameters outside of encoders, with tied ones counted once."""
         return sum(part.params for part in (*self.blocks, self.ends))
+
+    @property
+    def compact_params(self) -> int:
+        """The number of parameters whose optimizer state may be stored in 8 bits."""
+        return sum(block.compact_params for block in self.blocks)
 
     @property
     def packed(self) -> tuple[int, int]:
@@ -154,6 +166,12 @@ class Training:
     always_recomputes: bool = False  # This and the next limit follow a lack of memory.
     max_micro_tokens: int | None = None
     is_optimizer_fused: bool = True  # whether it needs no temporary values
+    optimizer_bits: int = 32  # of the state of `compact_params`
+
+    @property
+    def saved_state_values(self) -> float:
+        """The values of float32 that the optimizer saves for each of `compact_params`."""
+        return SAVED_STATE_VALUES if self.trains_all and self.optimizer_bits == 8 else 0.0
 
 
 @dataclass(frozen=True)
@@ -203,6 +221,15 @@ class SplitPlan:
     def shards(self) -> tuple[Shard, ...]:
         """The shards of each pipeline."""
         return tuple(stage.shard for stage in self.pipelines[0])
+
+
+def describe_compact_state(num_params: int) -> str:
+    """Explain the choice of an optimizer that stores the state of so many parameters in 8 bits."""
+    saved = format_size(4 * SAVED_STATE_VALUES * num_params, "GB")
+    return (
+        "So that the model fits into memory, AdamW stores most of its state in 8 bits, which saves "
+        f"{saved}."
+    )
 
 
 def max_in_flight(num_later_stages: int, num_spare: int = 1) -> int:

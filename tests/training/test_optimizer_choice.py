@@ -7,12 +7,15 @@ import torch
 from torch import nn
 
 from coterie.config.job import parse_job
+from coterie.model_split import Training
 from coterie.stages.training.schedule import HyperparameterSchedule
 from coterie.stages.training.task import optimizer_factory
 from coterie.tasks.hooks import Progress
-from coterie.training.optimizer_choice import has_fused_optimizer
+from coterie.training.optimizer_choice import with_optimizer
 from coterie.training.optimizer_state import load_optimizer_state, optimizer_state
 from coterie.types import Layout
+
+WORK = Training(64, 32, 2, trains_all=True)
 
 
 def job_with(call="torch.optim:AdamW", **arguments):
@@ -34,7 +37,11 @@ def job_with(call="torch.optim:AdamW", **arguments):
 )
 def test_adamw_is_fused_unless_the_job_names_an_implementation(job, is_fused):
     optimizer = optimizer_factory(job)([nn.Parameter(torch.ones(1))])
-    assert bool(optimizer.defaults.get("fused")) == has_fused_optimizer(job) == is_fused
+    assert (
+        bool(optimizer.defaults.get("fused"))
+        == with_optimizer(WORK, job).is_optimizer_fused
+        == is_fused
+    )
 
 
 def test_a_state_that_was_not_fused_continues_fused():

@@ -9,7 +9,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError, format_size
 from coterie.machine.limits.resources import memory_available_bytes
 from coterie.model_split import ModelSize, Training
-from coterie.training.optimizer_choice import has_fused_optimizer
+from coterie.training.optimizer_choice import obstacle_to_8_bits, with_optimizer
 
 
 def can_train_whole(job: Job, memory_bytes: int, gpu_bits: int = 0) -> bool:
@@ -23,6 +23,14 @@ def can_train_whole(job: Job, memory_bytes: int, gpu_bits: int = 0) -> bool:
     if gpu_bits and saving_bytes(size, work) > memory_available_bytes():
         return False  # Shards are saved one tensor at a time.
     return fits_whole(size, work, memory_bytes, gpu_bits, job.agents.num_requested != 1)
+
+
+def needs_8_bits(job: Job, memory_bytes: int, gpu_bits: int) -> bool:
+    """Return whether a GPU holds a job's whole model only with an optimizer state in 8 bits."""
+    from coterie.planner.split.optimizer_bits import is_whole_only_in_8_bits
+
+    has_peers = job.agents.num_requested != 1
+    return is_whole_only_in_8_bits(*_size_and_work(job), memory_bytes, gpu_bits, has_peers)
 
 
 def least_whole_bytes(job: Job) -> int:
@@ -43,13 +51,16 @@ def _size_and_work(job: Job) -> tuple[ModelSize, Training]:
     length = min(spec.planned_tokens, max_length(spec, job.root))
     size = model_size(ModelSource.of(spec, job.root), spec.lora)
     work = Training(job.batch * length, length, job.batch, trains_all=spec.lora is None)
-    is_fused = has_fused_optimizer(job)
-    return size, replace(work, compute_bits=spec.compute_bits, is_optimizer_fused=is_fused)
+    return size, with_optimizer(replace(work, compute_bits=spec.compute_bits), job)
 
 
 def check_memory_limit(job: Job, limit_bytes: int | None) -> None:
-    """Raise JobError if an agent would exceed its limit by loading a whole language model."""
-    if limit_bytes is None or not isinstance(job.task, LanguageModelSpec):
+    """Raise JobError if an agent cannot fit a whole language model into its limit."""
+    if not isinstance(job.task, LanguageModelSpec):
+        return
+    if job.task.optimizer_bits == 8 and (obstacle := obstacle_to_8_bits()):
+        raise JobError(obstacle)
+    if limit_bytes is None:
         return
     from coterie.machine.compute.precision import default_gpu_bits
     from coterie.machine.compute.torch_device import best_device

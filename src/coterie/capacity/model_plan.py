@@ -12,7 +12,9 @@ from coterie.errors import JobError
 from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.model_split import DirectLink, ModelSize, SplitPlan, StageMachine, Training
 from coterie.planner.split.memory import PROCESS_BYTES, Work, fits_whole
+from coterie.planner.split.optimizer_bits import is_whole_only_in_8_bits, plan_in_fitting_bits
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
+from coterie.training.optimizer_choice import obstacle_to_8_bits
 
 
 @dataclass(frozen=True)
@@ -32,6 +34,11 @@ class ModelPlan:
         if num_stages and num_stages > len(machines):
             raise JobError(f"{num_stages} stages need {num_stages} agents. Choose fewer --stages.")
         try:
+            if isinstance(work, Training) and work.trains_all:
+                obstacle = obstacle_to_8_bits()
+                if not num_stages:
+                    work = _with_whole_bits(size, work, machines)
+                return cls(size, *plan_in_fitting_bits(size, work, machines, num_stages, obstacle))
             return cls(size, work, plan_split(size, work, machines, num_stages))
         except NotEnoughMemory as shortage:
             return cls(size, work, shortage)
@@ -41,6 +48,8 @@ class ModelPlan:
         cls, size: ModelSize, work: Work, machines: Sequence[StageMachine], refusal: JobError
     ) -> ModelPlan:
         """Plan for a model that cannot be split. Raise `refusal` if no machine can hold it."""
+        if isinstance(work, Training) and work.trains_all:
+            work = _with_whole_bits(size, work, machines)
         able = [
             each for each in machines if fits_whole(size, work, each.memory_bytes, each.gpu_bits)
         ]
@@ -91,6 +100,15 @@ class ModelPlan:
         if isinstance(self.result, NotEnoughMemory):
             return [*lines, str(self.result), *self.notes]
         return [*lines, *self.result.reasons, *self.notes]
+
+
+def _with_whole_bits(size: ModelSize, work: Training, machines: Sequence[StageMachine]) -> Training:
+    """Choose 8 bits if the first machine, which starts the run, then needs no split."""
+    first = machines[0]
+    limits = first.memory_bytes, first.gpu_bits, len(machines) > 1
+    if is_whole_only_in_8_bits(size, work, *limits) and not obstacle_to_8_bits():
+        return replace(work, optimizer_bits=8)
+    return work
 
 
 def _amount(count: int) -> str:

@@ -144,6 +144,10 @@ class LanguageModelSpec(SplitSpec):
     bits: Literal[32, 16, 8, 4] | None = None
     """The bits in which each frozen weight is stored. 8 and 4 save memory, but change the model's
     outputs. By default, weights keep the precision of the model's files."""
+    optimizer_bits: Literal["auto", 32, 8] | None = None
+    """The bits of the state of `torch.optim:AdamW` when all weights are trained. The default is 32.
+    With `auto`, a run uses 8 if the model would otherwise be split across GPUs, or not fit at all.
+    A resumed run keeps its bits."""
     max_grad_norm: Positive | None = 1.0
     """The norm to which the gradient is clipped. With `null`, it is not clipped."""
     evaluate_start: Flag | None = None
@@ -169,6 +173,7 @@ class LanguageModelSpec(SplitSpec):
         "evaluate_start",
         "split_version",
         "longest_tokens",
+        "optimizer_bits",
     )
 
     @model_validator(mode="before")
@@ -184,6 +189,11 @@ class LanguageModelSpec(SplitSpec):
             raise JobError(f"`{given[0]}` cannot be combined with `{given[1]}`. Use one of them.")
         if self.adapter and self.lora is None:
             raise JobError("`adapter` needs `lora`. To train all weights, use --full instead.")
+        if self.optimizer_bits == 8 and self.lora:
+            raise JobError(
+                "`optimizer_bits` applies only when all weights are trained. Remove it, or store "
+                "the frozen weights of LoRA in fewer bits with `bits`."
+            )
         if not self.dpo and (roles := self.columns.keys() & {"chosen", "rejected"}):
             raise JobError(f"The column `{min(roles)}` needs the section `dpo`. Add it.")
         return self
@@ -293,6 +303,8 @@ class LanguageModelSpec(SplitSpec):
             packages["peft"] = "fine-tuning a language model"
         if self.lora and self.bits in (4, 8):
             packages["bitsandbytes"] = f"storing weights in {self.bits} bits"
+        if self.optimizer_bits == 8:
+            packages["bitsandbytes"] = "an optimizer state in 8 bits"
         return packages
 
     @property

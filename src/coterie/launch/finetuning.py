@@ -269,6 +269,7 @@ class Finetuning(ReadyJob):
         from coterie.config.job import load_job
         from coterie.launch.evaluation.probes import can_reuse_model
         from coterie.launch.jobs.finetune import FinetuningJob
+        from coterie.launch.split.optimizer_bits import pin_optimizer_bits
         from coterie.launch.split.split_choice import is_split
         from coterie.runs.checkpoints.checkpoint import load_resumable
         from coterie.runs.folder.job_runs import JobRuns
@@ -288,7 +289,8 @@ class Finetuning(ReadyJob):
         may_be_split = prepared.sample or settings.stages or settings.bits or settings.memory
         assert job.task is not None
         planned = job.task.model_copy(update={"longest_tokens": prepared.spec.longest_tokens})
-        if is_split(job.model_copy(update={"task": planned}), saved) and may_be_split:
+        pinned = pin_optimizer_bits(job.model_copy(update={"task": planned}), saved)
+        if is_split(pinned, saved) and may_be_split:
             return replace(run, serve_options=_serve_options(job))
         is_here = job.agents.local != 0 and job.engine.kind == "local"
         if prepared.sample is None or not (settings.compare and is_here):

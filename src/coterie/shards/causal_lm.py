@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from coterie.data.pretrained.weights import ModelSource, StoredTensors
 from coterie.errors import JobError
 from coterie.llm.models.cache_size import cache_name, window_of
+from coterie.llm.models.compact_state import mark_compact
 from coterie.llm.models.model import adapter_weights
 from coterie.llm.models.skeleton import empty_model
 from coterie.llm.models.tiny_copy import MAX_PARAMS
@@ -63,6 +64,8 @@ def build_shard(
     if sum(math.prod(shape) for _, shape in weights.index.values()) > MAX_PARAMS:
         gc.collect()  # reference cycles keep the weights of a discarded shard alive
     model, blocks = load_shard(source, shard, weights, options)
+    if options.trains_all:
+        mark_compact(blocks[shard.start : shard.stop])
     if traits.can_pack or (traits.can_fuse and (options.lora or options.trains_all)):
         use_fused_attention(base_model(model), traits.can_pack)
     return CausalShard(model, blocks, shard, options, traits.flow)

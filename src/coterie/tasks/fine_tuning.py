@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise
 from pathlib import Path
@@ -24,6 +24,7 @@ from coterie.data.pretrained.loading import load_config, max_positions
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
 from coterie.llm.chat.image_inputs import job_vision
+from coterie.llm.models.compact_state import is_compact
 from coterie.llm.models.description import trains_only_encoders
 from coterie.llm.models.model import (
     initialize_adapter,
@@ -56,7 +57,7 @@ from coterie.machine.compute.memory_limit import own_limit_bytes, share_bytes
 from coterie.machine.compute.precision import dtype_name, is_slow, training_dtype
 from coterie.machine.compute.torch_device import best_device, device_free_bytes, used_bytes
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
-from coterie.model_split import Training
+from coterie.model_split import Training, describe_compact_state
 from coterie.runs.log.event_text import join_some
 from coterie.runs.signature import InputTensor, Signature
 from coterie.tasks.base import MAX_COSTS
@@ -178,8 +179,13 @@ class LanguageModel:
             )
 
     def check_learning(self, model: nn.Module) -> Sequence[str]:
-        """Check that the adapter trains every token that the base model has never learnt."""
+        """Check that the adapter trains every token that the base model has never learnt.
+
+        Returns the notes on those tokens, or on an optimizer state in 8 bits.
+        """
         spec = self.spec
+        if num_compact := sum(each.numel() for each in model.parameters() if is_compact(each)):
+            return [describe_compact_state(num_compact)]
         if spec.lora is None or not _trains_new_tokens(spec):
             return []
         tokens = AddedTokens(*self._summary["added_tokens"])
@@ -219,6 +225,7 @@ class LanguageModel:
         gpu_bits = 8 * self.dtype.itemsize
         size = model_size(ModelSource.of(spec, self.root), spec.lora)
         work = Training(MAX_EXAMPLE_TOKENS, spec.planned_tokens, 1, trains_all=spec.lora is None)
+        work = replace(work, optimizer_bits=8 if spec.optimizer_bits == 8 else 32)
         total_bytes = device_free_bytes(device) + used_bytes(device)
         room_bytes = share_bytes(own_limit_bytes(), total_bytes, 1)
         encoder_bytes = size.encoder_params * (4 if work.trains_all else self.dtype.itemsize)

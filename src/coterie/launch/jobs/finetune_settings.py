@@ -82,7 +82,7 @@ class FinetuneSettings(RunSettings):
         """Return the job's `task` section.
 
         >>> FinetuneSettings(full=True, validation="0.1").task("gpt2", "a.csv")
-        {'model': 'gpt2', 'train': 'a.csv', 'lora': None, 'validation': 0.1}
+        {'model': 'gpt2', 'train': 'a.csv', 'lora': None, 'validation': 0.1, 'optimizer_bits': ...}
         """
         if self.full and self.lora is not None:
             raise JobError("--lora cannot be combined with --full. Use one of them.")
@@ -103,6 +103,7 @@ class FinetuneSettings(RunSettings):
             "max_length": self.max_length,
             "stages": self.stages,
             "bits": self.bits,
+            "optimizer_bits": "auto" if self.full and not self.guests else None,
             "trust_remote_code": self.trust_remote_code or None,
         }
         given = {key: value for key, value in optional.items() if value is not None}

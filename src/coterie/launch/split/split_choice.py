@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from coterie.agents.whole_model import can_train_whole
+from coterie.agents.whole_model import can_train_whole, needs_8_bits
 from coterie.config.engine import LOCAL
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
@@ -15,6 +15,7 @@ from coterie.machine.compute.devices import visible_gpus
 from coterie.machine.compute.memory_limit import agent_memory_bytes
 from coterie.machine.dependencies.torch_import import import_torch
 from coterie.runs.checkpoints import checkpoint
+from coterie.training.optimizer_choice import with_optimizer_bits
 
 
 def is_split(job: Job, checkpoint_folder: Path | None = None) -> bool:
@@ -61,6 +62,19 @@ def is_split(job: Job, checkpoint_folder: Path | None = None) -> bool:
             "is off. Pass --share-data, or train a model that needs no split."
         )
     return True
+
+
+def is_whole_in_8_bits(job: Job) -> bool:
+    """Return whether the agents here train the whole model only with a state in 8 bits."""
+    spec = job.task
+    assert isinstance(spec, LanguageModelSpec)
+    if spec.stages or spec.bits or spec.objective or not _has_agents_here(job):
+        return False
+    try:
+        is_needed = needs_8_bits(job, *_agent_memory(job))
+    except JobError:  # The model's size is not known.
+        return False
+    return is_needed and not is_split(with_optimizer_bits(job, 8))
 
 
 def _has_agents_here(job: Job) -> bool:
@@ -120,9 +134,14 @@ def _exceeds_free_memory(job: Job, spec: LanguageModelSpec) -> bool:
 
 
 def _fits_whole(job: Job) -> bool:
+    return can_train_whole(job, *_agent_memory(job))
+
+
+def _agent_memory(job: Job) -> tuple[int, int]:
+    """Return the bytes of an agent's memory, and the bits in which its GPU computes, or 0."""
     import_torch()
     limit_bytes = job.agents.memory
     if limit_bytes is None or _has_agents_here(job):
         limit_bytes = agent_memory_bytes(limit_bytes, _num_local(job))
     # Asking the GPU would start its driver here. Nearly all GPUs compute in 16 bits.
-    return can_train_whole(job, limit_bytes, 16 if visible_gpus() and _has_agents_here(job) else 0)
+    return limit_bytes, 16 if visible_gpus() and _has_agents_here(job) else 0

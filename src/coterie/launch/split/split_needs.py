@@ -16,7 +16,7 @@ from coterie.planner.split.memory import PROCESS_BYTES
 from coterie.planner.split.plan import lacking_bytes, plan_split
 from coterie.stages.training.report import transfer_bytes
 from coterie.stages.training.task import optimizer_factory, split_task_type
-from coterie.training.optimizer_choice import has_fused_optimizer
+from coterie.training.optimizer_choice import with_optimizer
 from coterie.training.shard_optimizer import check_per_parameter
 from coterie.types import BYTES_PER_VALUE
 
@@ -30,8 +30,7 @@ def predict_stage_needs(job: Job, num_stages: int) -> StageNeeds:
     idle_bytes = max(PROCESS_BYTES, psutil.Process().memory_info().rss)
     task = task_type(job)
     optimizer_values = check_per_parameter(optimizer_factory(job), task.layout)
-    is_fused = has_fused_optimizer(job)
-    work = replace(task.work, optimizer_values=optimizer_values, is_optimizer_fused=is_fused)
+    work = with_optimizer(replace(task.work, optimizer_values=optimizer_values), job)
     limit_bytes = job.agents.memory
     machines = [StageMachine(str(n), limit_bytes or 0, idle_bytes, 1, 1) for n in range(num_stages)]
     model_bytes = BYTES_PER_VALUE * task.size.params

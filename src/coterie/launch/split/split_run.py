@@ -41,7 +41,12 @@ from coterie.stages.training.task import SplitTask, optimizer_factory
 from coterie.tasks.datasets.columns import row_order_checksum
 from coterie.tasks.datasets.data_signature import describe_data
 from coterie.training.baseline import Baseline
-from coterie.training.optimizer_choice import has_fused_optimizer
+from coterie.training.optimizer_choice import (
+    KIND_8_BITS,
+    may_choose_8_bits,
+    with_optimizer,
+    with_optimizer_bits,
+)
 from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.sample_order import sample_order_of, shuffle_fingerprint
 from coterie.training.shard_optimizer import check_per_parameter, hyperparameters
@@ -96,8 +101,15 @@ class SplitLoop:
         if self.before_crash:  # The run may have reached its goal just before the crash.
             self._record.metrics = numbers_of(self._resumed.meta, "metrics")
         state = ShardedState.open(self._resumed.folder)
+        self._settle_optimizer_bits(8 if state.trainer["optimizer_kind"] == KIND_8_BITS else 32)
         self._schedule.resume(state.trainer, self._record.num_steps)
         return state
+
+    def _settle_optimizer_bits(self, bits: int) -> None:
+        """Replace `auto` with the bits of the checkpoint or of the first plan."""
+        if may_choose_8_bits(self._job):
+            self._job = with_optimizer_bits(self._job, bits)
+            self._schedule = HyperparameterSchedule(self._job, self._task.layout)
 
     @property
     def num_steps(self) -> int:
@@ -137,18 +149,20 @@ class SplitLoop:
         context = FeedContext(pool, self._log_for_feed, lambda: run.is_interrupted, new_learner)
         self._feed = feed_of(task, context)
         work = replace(task.work, optimizer_values=self._optimizer_values)
-        work = replace(work, is_optimizer_fused=has_fused_optimizer(self._job))
+        work = with_optimizer(work, self._job)
         agents = self._job.agents
         engine = self._job.engine
         can_grow = agents.remote > 0 or (engine.kind == "ray" and engine.most != agents.local)
         can_grow = can_grow or bool(self.before_crash)
         self._placement = Placement(pool, task, work, run.log, can_grow, self._feed.narrow)
+        self._placement.may_choose_8_bits = may_choose_8_bits(self._job)
         self._learner = new_learner(self._resumed_state)
         # The state's files take disk space for as long as they are open.
         self._resumed_state = None
         try:
             await self._feed.prepare()
             await self._learner.prepare()
+            self._settle_optimizer_bits(self._placement.optimizer_bits)
             await self._feed.begin(self._learner, self._record.num_steps, self._later_batches())
             with suppress(Interrupted):
                 await self._train_and_evaluate()

@@ -15,6 +15,7 @@ from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
+from coterie.llm.models.compact_state import mark_compact
 from coterie.llm.models.description import (
     blocks_of,
     check_text_model,
@@ -59,6 +60,8 @@ def load_base(
     )
     check_text_model(model, spec.model)
     freeze_encoders(model, spec.model_version)
+    if spec.optimizer_bits == 8:
+        mark_compact(blocks_of(model))
     return model
 
 

@@ -14,6 +14,7 @@ from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
 from coterie.llm.models.activation_size import SavedValues, tables
 from coterie.llm.models.cache_size import CacheSize, cache_sizes
+from coterie.llm.models.compact_state import compact_parameters
 from coterie.llm.models.description import blocks_of, encoder_tensors
 from coterie.llm.models.remembered import remembered
 from coterie.llm.models.skeleton import empty_model, with_chosen_targets, with_empty_adapter
@@ -104,6 +105,7 @@ def _block_size(
         saved_values=saved,
         saved_row_values=row_values,
         mixed_values=saved_values.mixed_values(block, adapted),
+        compact_params=_count(compact_parameters(block)),
     )
 
 

@@ -133,6 +133,7 @@ def gpu_training_bytes(shards: Shards, work: Training, mode: StageMode) -> Matri
     held_SS = (
         weight_bytes(shards, bits) + (work.optimizer_values + (not work.trains_all)) * trained_SS
     )
+    held_SS -= 4 * work.saved_state_values * shards.total("compact_params")
     kept_SS, block_bytes = _activation_bytes(shards, work, mode)
     kept_SS = kept_SS + (work.step_tokens > mode.num_tokens) * trained_SS  # earlier gradients
     in_block_SS = np.maximum(kept_SS, trained_SS) + (shards.num_blocks > 0) * block_bytes

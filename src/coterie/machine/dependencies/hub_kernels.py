@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -38,7 +39,12 @@ def without_hub_kernels() -> Iterator[dict[str, bool]]:
     models such as RWKV. They all come from `kernels.get_kernel`, which raises JobError within the
     block. A library that can do without its kernel then does so.
     """
-    if allows_hub_kernels() or not _is_installed():
+    if allows_hub_kernels():
+        yield {}
+        return
+    # On import, bitsandbytes would advise the user to install the kernel that it has not got.
+    logging.getLogger("bitsandbytes.backends.cpu.ops").addFilter(_is_not_about_hub_kernel)
+    if not _is_installed():
         yield {}
         return
     thread = threading.current_thread()
@@ -74,6 +80,10 @@ def check_needs_no_hub_kernel(model: Any) -> None:
 def _is_installed() -> bool:
     """A module of this name could also be a file of the user's project."""
     return any(True for _ in metadata.distributions(name="kernels"))
+
+
+def _is_not_about_hub_kernel(record: logging.LogRecord) -> bool:
+    return "kernels-community" not in str(record.msg)
 
 
 def _refusal(kernel: str) -> JobError:

@@ -113,7 +113,8 @@ def _state_values(shards: Shards, work: Training) -> Matrix:
     if not work.trains_all:
         return (1 + work.optimizer_values) * shards.total("adapter_params")
     temporary = 0.0 if work.is_optimizer_fused else 2 * shards.largest_tensor
-    return (1 + work.optimizer_values) * shards.total("params") + temporary
+    saved_SS = work.saved_state_values * shards.total("compact_params")
+    return (1 + work.optimizer_values) * shards.total("params") - saved_SS + temporary
 
 
 def _cast_bytes(shards: Shards, work: Training, mode: StageMode) -> Matrix | float:
@@ -192,4 +193,6 @@ def _whole_gpu_bytes(size: ModelSize, work: Work, gpu_bits: int, has_peers: bool
 
 def saving_bytes(size: ModelSize, work: Training) -> float:
     """Return the main memory for the copy of a whole model's state, from which it is saved."""
-    return work.trains_all * VALUE_BYTES * size.params * (2 + work.optimizer_values)
+    num_values = size.params * (2 + work.optimizer_values)
+    num_values -= work.saved_state_values * size.compact_params
+    return work.trains_all * VALUE_BYTES * num_values

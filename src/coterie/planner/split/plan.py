@@ -36,6 +36,7 @@ from coterie.planner.split.memory import (
 )
 from coterie.planner.split.reasons import (
     describe_groups,
+    describe_optimizer,
     describe_packed,
     describe_shortage,
     explain_split,
@@ -113,7 +114,8 @@ def plan_split(
     whole_bytes = search.whole_bytes(max(machines, key=lambda each: each.memory_bytes))
     reasons = explain_split(best, plans, whole_bytes, machines, num_requested)
     limits = describe_groups(size) if len(machines) > 1 else ()
-    return replace(best, reasons=(*reasons, *describe_packed(size), *limits))
+    formats = (*describe_optimizer(size, work), *describe_packed(size))
+    return replace(best, reasons=(*reasons, *formats, *limits))
 
 
 def _has_same_stages(plan: SplitPlan, other: SplitPlan) -> bool:
@@ -169,6 +171,8 @@ def _shortage(
     text = describe_shortage(
         work, len(machines), missing_bytes, extra_bytes, num_stages, bits, are_too_small
     )
+    if isinstance(work, Training) and work.optimizer_bits == 8:
+        text += " This assumes that AdamW stores its state in 8 bits."
     if not groups_fit:
         text = " ".join([text, *describe_groups(size)])
     if isinstance(work, Training) and (length := _fitting_length(size, work, known, num_stages)):

@@ -7,7 +7,14 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 from coterie.errors import format_size
-from coterie.model_split import ModelSize, PlannedStage, SplitPlan, StageMachine, Training
+from coterie.model_split import (
+    ModelSize,
+    PlannedStage,
+    SplitPlan,
+    StageMachine,
+    Training,
+    describe_compact_state,
+)
 from coterie.planner.split.memory import Work
 
 MAX_SHOWN_GROUPS = 4
@@ -87,6 +94,13 @@ def describe_packed(size: ModelSize) -> tuple[str, ...]:
         f"The files hold {num_packed / size.params:.0%} of the weights in "
         f"{8 * packed_bytes / num_packed:.2g} bits, and they keep that size in memory.",
     )
+
+
+def describe_optimizer(size: ModelSize, work: Work) -> tuple[str, ...]:
+    """Say why the optimizer's state is stored in 8 bits, if it is."""
+    if not isinstance(work, Training) or work.optimizer_bits != 8:
+        return ()
+    return (describe_compact_state(size.compact_params),)
 
 
 def _alternatives(best: SplitPlan, plans: Sequence[SplitPlan]) -> Iterator[str]:

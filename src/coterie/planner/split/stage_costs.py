@@ -88,7 +88,8 @@ def _copy_bytes(shards: Shards, work: Work) -> Matrix:
     if isinstance(work, Generation) or work.always_recomputes:
         return np.zeros_like(shards.num_blocks)
     trained_SS = shards.total("params" if work.trains_all else "adapter_params")
-    return VALUE_BYTES * (1 + work.optimizer_values) * trained_SS
+    saved_SS = work.saved_state_values * shards.total("compact_params")
+    return VALUE_BYTES * ((1 + work.optimizer_values) * trained_SS - saved_SS)
 
 
 def _modes(

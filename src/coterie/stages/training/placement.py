@@ -13,6 +13,7 @@ from coterie.machine.dependencies.libraries import library_mismatch, loaded_libr
 from coterie.model_split import PlannedStage, SplitPlan, StageMachine, Training
 from coterie.planner.split.less_memory import obeys_limits, with_less_memory
 from coterie.planner.split.memory import SAFETY_FACTOR
+from coterie.planner.split.optimizer_bits import plan_in_fitting_bits
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 from coterie.planner.split.rebalance import Evidence, calibrated, rebalance
 from coterie.runs.log import events
@@ -24,6 +25,7 @@ from coterie.stages.training.state import restore_stage
 from coterie.stages.training.step import Pipelines
 from coterie.stages.training.step_times import StepTimes
 from coterie.stages.training.task import SplitTask
+from coterie.training.optimizer_choice import obstacle_to_8_bits
 from coterie.training.sharded_state import ShardedState
 from coterie.transport.data.calls import CallLost
 
@@ -76,6 +78,7 @@ class Placement:
         self._narrow: Narrow = narrow or (lambda machines: machines)
         self.report = SplitReport(task, log)
         self.plan: SplitPlan | None = None
+        self.may_choose_8_bits = False  # for the optimizer's state, in the first plan
         self._version = 0
         self._pipelines: Pipelines | None = None  # the last ones that were loaded
         self._holders: set[RemoteAgent] = set()  # those that may have a shard in memory
@@ -89,6 +92,11 @@ class Placement:
         self._load_s = 0.0  # the longest time that an agent has taken to build a shard
         # The versions that each agent has loaded. The coordinator prepares the samples.
         self._libraries = {"the coordinator": loaded_libraries()}
+
+    @property
+    def optimizer_bits(self) -> int:
+        """The bits in which the stages store the optimizer's state."""
+        return self._work.optimizer_bits
 
     def reason_to_move(self) -> str:
         """Return why a clearly better plan is ready to be loaded, or else "". It never waits.
@@ -283,6 +291,7 @@ class Placement:
             "description": {"model": model, "shard": asdict(planned.shard), "bits": planned.bits},
             "recomputes": planned.recomputes,
             "will_restore": will_restore,
+            "optimizer_bits": self.optimizer_bits,
             "names": self._task.layout.names,
             "shapes": self._task.layout.shapes,
         }
@@ -313,7 +322,11 @@ class Placement:
         # An agent that has connected again may have another speed, so it counts as a new one.
         known = {each.name: f for each, f in self._slowdowns.items() if not each.is_lost}
         own = calibrated(await asyncio.to_thread(self._narrow, machines), known)
-        plan = await asyncio.to_thread(plan_split, size, self._work, own, num_stages, self.plan)
+        if self.plan is None and self.may_choose_8_bits:
+            arguments = size, self._work, own, num_stages, obstacle_to_8_bits()
+            self._work, plan = await asyncio.to_thread(plan_in_fitting_bits, *arguments)
+        else:
+            plan = await asyncio.to_thread(plan_split, size, self._work, own, num_stages, self.plan)
         return _Choice(plan, agents, _limits(machines), self._slowdowns)
 
     async def _wait_for_plan(self) -> _Choice:

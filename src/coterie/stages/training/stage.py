@@ -27,6 +27,8 @@ from coterie.stages.training.task import TrainedShard, optimizer_factory, split_
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command, side_command
 from coterie.training.checksums import digest_of
+from coterie.training.optimizer_8bit import load_kernels
+from coterie.training.optimizer_choice import with_optimizer_bits
 from coterie.training.shard_optimizer import set_hyperparameters, whole_optimizer
 from coterie.training.sketches import describe_platform, sketch_of
 from coterie.transport.data.stage_passes import StagePasses
@@ -89,6 +91,9 @@ class TrainingStage:
         is_same = self.version is not None and self._held.description == description
         shard = self._held.shard if is_same and values["will_restore"] else None
         self.unload(request)
+        if values["optimizer_bits"] == 8:  # The first plan may have chosen them.
+            load_kernels()
+            self._job = with_optimizer_bits(self._job, 8)
         if shard is None:
             place = Shard(**description["shard"])
             bits = description["bits"]
