@@ -15,7 +15,8 @@ from coterie.llm.training.attention import check_causal, enable_packing, is_pack
 from coterie.llm.training.loss import summed_losses
 from coterie.machine.compute import device_speed
 from coterie.training.job_setup import setup_from_job
-from coterie.training.learner import ModelLearner, Remarks
+from coterie.training.learner import ModelLearner
+from coterie.training.remarks import Remarks
 from tests.support.emulated_cuda import CARDS
 
 EXAMPLES = [dict.fromkeys(("input_ids", "labels"), np.arange(3, 9 + n)) for n in range(4)]

@@ -34,7 +34,8 @@ from coterie.planner.split.memory import fits_whole
 from coterie.shards.causal_lm import ShardOptions, build_shard
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.supervised import Supervised
-from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
+from coterie.training.learner import LearnerSetup, ModelLearner
+from coterie.training.remarks import Remarks
 
 MIB = 2**20
 DEEP = {"hidden_size": 128, "intermediate_size": 448, "num_hidden_layers": 6}

@@ -97,14 +97,22 @@ class EpochRecord:
 
     def add_step(self, number: int, num_samples: int, loss: float) -> None:
         """Record the step with this number, which has trained on the next samples of the epoch."""
+        self.add_samples(number, num_samples)
+        self.add_loss(number, num_samples, loss)
+
+    def add_samples(self, number: int, num_samples: int) -> None:
+        """Record a step whose loss is not known yet. Call `add_loss` before it is reported."""
         epoch = self.data_epoch
         trained, self._remaining[epoch] = split_spans(self._remaining[epoch], num_samples)
         self._uncommitted = merge_spans([*self._uncommitted, *trained])
         self.num_steps = number
         self.num_samples += num_samples
+
+    def add_loss(self, number: int, num_samples: int, loss: float) -> None:
+        """Record the mean loss of the step with this number."""
         self._loss_sum += loss * num_samples
         self._num_summed += num_samples
-        self._recent_loss.add(loss, num_samples, self.num_steps)
+        self._recent_loss.add(loss, num_samples, number)
 
     @property
     def epoch_loss(self) -> float:

@@ -101,6 +101,7 @@ def stream_backward(
     factor: float,
     emit: Emit,
     original_N: Tensor | None = None,
+    overlaps: bool = True,
 ) -> tuple[float, bool]:
     """Run a backward pass, and emit `factor` times the gradient in `sent_N`, bucket by bucket.
 
@@ -110,7 +111,8 @@ def stream_backward(
 
     A gradient can change after it was sent: reentrant checkpointing accumulates it in several
     parts, and a user's loop may edit it, which a comparison with `original_N` reveals. The last
-    bucket always waits for the end of the pass, so it is sent as NaN in these cases.
+    bucket always waits for the end of the pass, so it is sent as NaN in these cases. Without
+    `overlaps`, all buckets wait for the end of the pass.
 
     Returns:
         The loss, and whether a gradient changed after it was sent.
@@ -118,6 +120,8 @@ def stream_backward(
     parts = buckets(vector.layout, sent_N.element_size())
     sender = BucketSender(vector, sent_N, factor, parts, emit, original_N)
     num_early = parts[-2][0] if len(parts) > 1 else 0  # the last bucket waits for the end anyway
+    if not overlaps:
+        num_early = 0
     for parameter in vector.parameters:
         parameter.grad = None
     hooks = [

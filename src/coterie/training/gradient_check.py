@@ -11,12 +11,14 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
+import torch
 from torch import Tensor, nn
 
 from coterie.machine.compute.torch_device import fork_random_state, is_out_of_memory
 from coterie.sync.gradient_slopes import MAX_REVERSED_SLOPE, NUM_DECISIVE_SLOPES
 from coterie.training.outliers import total_norm
 from coterie.training.serialization import is_plain
+from coterie.training.started_step import Loss
 
 # A check costs a forward pass, which is about a third of a step.
 USUAL_INTERVAL_STEPS, OPPOSED_INTERVAL_STEPS = 64, 8
@@ -37,21 +39,23 @@ class GradientCheck:
     def count_step(self) -> bool:
         """Count a step, and return whether to test the sign of its gradient."""
         self._num_unchecked_steps += 1
-        if self._num_checks < NUM_DECISIVE_SLOPES or 0 < self._num_reversed < NUM_DECISIVE_SLOPES:
-            return True
         interval = OPPOSED_INTERVAL_STEPS if self.is_opposed else USUAL_INTERVAL_STEPS
-        return self._num_unchecked_steps >= interval
+        if self._num_checks < NUM_DECISIVE_SLOPES or 0 < self._num_reversed < NUM_DECISIVE_SLOPES:
+            interval = 1
+        if self._num_unchecked_steps < interval:
+            return False
+        self._num_unchecked_steps = 0  # A GPU delivers the slope only after the next step began.
+        return True
 
     def add(self, slope: float) -> None:
         """Record a check. A slope that is not finite says nothing."""
         self._num_checks += 1
-        self._num_unchecked_steps = 0
         self._num_reversed = self._num_reversed + 1 if slope < MAX_REVERSED_SLOPE else 0
         if math.isfinite(slope):
             self.slopes.append(slope)
 
 
-def measure_slope(model: nn.Module, loss: float, compute_loss: Callable[[], float]) -> float:
+def measure_slope(model: nn.Module, loss: float, compute_loss: Callable[[], Loss]) -> float:
     """Return the slope of the gradient in a model's parameters, or NaN if it cannot be measured.
 
     The step goes uphill, so that a convex loss cannot make a right gradient look reversed.
@@ -61,17 +65,53 @@ def measure_slope(model: nn.Module, loss: float, compute_loss: Callable[[], floa
     >>> round(measure_slope(model, loss.item(), lambda: model.weight.square().item()), 1)
     1.0
     """
-    with_gradient = (p for p in model.parameters() if p.grad is not None and not p.grad.is_sparse)
-    pairs = [(p, p.grad) for p in _copyable(with_gradient) if p.grad is not None]
+    pairs = _with_gradients(model)
     square = float(total_norm(gradient for _, gradient in pairs)) ** 2
     if not (loss and 0 < square < math.inf):
         return math.nan
     rise = RISE * abs(loss)
+    moved_loss = _moved_loss(model, pairs, lambda each: each * (rise / square), compute_loss)
+    return float(moved_loss - loss) / rise
+
+
+def slope_on_device(model: nn.Module, loss: Tensor, compute_loss: Callable[[], Loss]) -> Tensor:
+    """Act like `measure_slope`, but without waiting for the device.
+
+    >>> model = nn.Linear(1, 1, bias=False)
+    >>> (loss := model.weight.square().sum()).backward()
+    >>> slope_on_device(model, loss.detach(), lambda: model.weight.detach().square().sum()).round()
+    tensor(1.)
+    """
+    pairs = _with_gradients(model)
+    rise = RISE * loss.abs()
+    factor = rise / total_norm(gradient for _, gradient in pairs).float().square()
+    is_measurable = factor.isfinite() & (factor > 0)
+
+    def change(gradient: Tensor) -> Tensor:
+        # Weights that are not finite could fail an assertion of a kernel, which disables the GPU.
+        return torch.where(is_measurable, gradient * factor, 0)
+
+    slope = (_moved_loss(model, pairs, change, compute_loss) - loss) / rise
+    return torch.where(is_measurable, slope, math.nan)
+
+
+def _with_gradients(model: nn.Module) -> list[tuple[Tensor, Tensor]]:
+    with_gradient = (p for p in model.parameters() if p.grad is not None and not p.grad.is_sparse)
+    return [(p, p.grad) for p in _copyable(with_gradient) if p.grad is not None]
+
+
+def _moved_loss(
+    model: nn.Module,
+    pairs: list[tuple[Tensor, Tensor]],
+    change: Callable[[Tensor], Tensor],
+    compute_loss: Callable[[], Loss],
+) -> Loss:
+    """Return the loss with changed parameters, or NaN if that runs out of memory."""
     try:
         with _restoring(model, [parameter for parameter, _ in pairs]), fork_random_state():
             for parameter, gradient in pairs:
-                parameter.detach().add_(gradient * (rise / square))
-            return (compute_loss() - loss) / rise
+                parameter.detach().add_(change(gradient))
+            return compute_loss()
     except Exception as error:
         if not is_out_of_memory(error):
             raise

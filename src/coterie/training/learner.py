@@ -22,7 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from coterie.errors import NonFiniteError
 from coterie.machine.compute.less_memory import with_less_memory
 from coterie.machine.compute.memory_limit import own_limit_bytes
-from coterie.machine.compute.precision import slow_dtype, slow_dtype_warning
+from coterie.machine.compute.precision import FLOAT16_REMEDY, slow_dtype
 from coterie.machine.compute.torch_device import (
     device_for,
     device_free_bytes,
@@ -31,7 +31,11 @@ from coterie.machine.compute.torch_device import (
 )
 from coterie.machine.dependencies.libraries import loaded_libraries
 from coterie.machine.dependencies.torch_import import keep_freed_memory
-from coterie.machine.dependencies.torch_internals import has_gradient_hooks
+from coterie.machine.dependencies.torch_internals import (
+    can_skip_steps,
+    has_gradient_hooks,
+    skipping_step,
+)
 from coterie.migrations.checkpoints import migrate_evaluations, migrate_learner
 from coterie.runs.contents import Contents
 from coterie.runs.signature import Signature
@@ -41,7 +45,6 @@ from coterie.tasks.base import (
     DivisibleTask,
     IndexedTask,
     MultiSourceTask,
-    RemarkingTask,
     ShrinkingTask,
     as_weighted,
 )
@@ -60,7 +63,7 @@ from coterie.tasks.unstored_weights import check_resumed, summarize_unstored
 from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
-from coterie.training.gradient_check import GradientCheck, measure_slope
+from coterie.training.gradient_check import GradientCheck, measure_slope, slope_on_device
 from coterie.training.layer_needs import has_batch_norm, has_fragile_embeddings, has_padding_row
 from coterie.training.loss_scale import LossScale
 from coterie.training.optimizer_settings import SETTINGS_KEY, describe_settings, keeping_changes
@@ -88,6 +91,7 @@ from coterie.training.sample_order import (
 from coterie.training.serialization import check_weights, copy_to_cpu
 from coterie.training.shared_frozen import SharedFrozen, is_shareable, share_frozen
 from coterie.training.sketches import describe_platform
+from coterie.training.started_step import Loss, StartedStep
 from coterie.training.step_scaling import StepScale, can_scale_steps, scaled_step
 from coterie.training.user_loop import CountRound, UserLoop
 from coterie.transport.control.data_fingerprint import DataFingerprint
@@ -127,6 +131,7 @@ class ModelLearner:
     """A model that is trained with its own torch optimizer."""
 
     is_updating = False  # whether `step` may have changed only some of the weights so far
+    _started: StartedStep | None = None  # set while a step is queued without waits
 
     def __init__(self, setup: LearnerSetup, frozen_of: nn.Module | None = None) -> None:
         own_loop = setup.user_loop
@@ -294,8 +299,14 @@ class ModelLearner:
         finally:
             copies.before_step = before
 
+    @property
+    def _has_step_hooks(self) -> bool:
+        return (
+            self.hooks.may_unfreeze or type(self.hooks).after_step is not TrainingHooks.after_step
+        )
+
     def _fixed_rounds_cause(self) -> Literal["", "hooks", "stream", "falling-rate"]:
-        if self.hooks.may_unfreeze or type(self.hooks).after_step is not TrainingHooks.after_step:
+        if self._has_step_hooks:
             return "hooks"
         if isinstance(self.sample_order, SequentialOrder):
             return "stream"
@@ -414,6 +425,35 @@ class ModelLearner:
             self.count_step()
         return losses[0] if losses else 0.0
 
+    def start_step(
+        self,
+        indices: Sequence[int],
+        proximal_mu: float = 0.0,
+        global_params_N: Tensor | None = None,
+        scale: StepScale | None = None,
+    ) -> StartedStep:
+        """Act like `step` without counting it, but on a GPU return before the step has ended.
+
+        A loss that is not finite may then raise NonFiniteError only in the result's `wait`, when it
+        has spoiled the weights and the optimizer's state. Wait for all steps before either is read.
+        """
+        device = self.trained.device
+        # Scripts, collectors, line searches and hooks act on the result of each step.
+        needs_result = self.setup.user_loop or self.needs_closure or self._has_step_hooks
+        step = StartedStep(device if device.type == "cuda" and not needs_result else None)
+        if step.is_late:
+            self._started = step
+            try:
+                self._update(self._batches(indices), proximal_mu, global_params_N, None, scale)
+            finally:
+                self._started = None
+            self._add_stated_weight()
+        else:
+            loss = self.step(indices, proximal_mu, global_params_N, is_counted=False, scale=scale)
+            step.losses.append(loss)
+        step.close()
+        return step
+
     def train_on(
         self,
         batches: Iterable[Batch],
@@ -423,10 +463,22 @@ class ModelLearner:
         scale: StepScale | None = None,
     ) -> list[float]:
         """Step the optimizer on each batch without counting that, and return the losses."""
-        losses: list[float] = []
-        updating = ExitStack()
+        losses = self._update(batches, proximal_mu, global_params_N, gradient_scales, scale)
+        return [*map(float, losses)]
 
-        def closure(batch: Batch) -> float:
+    def _update(
+        self,
+        batches: Iterable[Batch],
+        proximal_mu: float,
+        global_params_N: Tensor | None,
+        gradient_scales: Mapping[str, float] | None,
+        scale: StepScale | None,
+    ) -> list[Loss]:
+        losses: list[Loss] = []
+        updating = ExitStack()
+        started = self._started
+
+        def closure(batch: Batch) -> Any:
             try:
                 losses.append(self._compute_gradient(batch))
             except NoLoss:
@@ -435,9 +487,9 @@ class ModelLearner:
             if self.observe_gradient is not None:
                 self.observe_gradient()
             if self.is_judged:
-                norm = total_norm(p.grad for p in self.trained.parameters if p.grad is not None)
-                weight = batch.size if self.batch_weight is None else self.batch_weight
-                self.gradient_norms.append((norm, weight))
+                self._note_norm(batch.size if self.batch_weight is None else self.batch_weight)
+            if started is not None and started.overflowed is not None:
+                updating.enter_context(skipping_step(self.optimizer, started.overflowed))
             if scale is not None:  # A script saves and steps its scheduler before this point.
                 updating.enter_context(scaled_step(self.optimizer, scale))
             self._finish_gradient()
@@ -451,9 +503,23 @@ class ModelLearner:
                 with updating:
                     step_with_closure(self.optimizer, functools.partial(closure, batch))
                     if scale is not None:
-                        self.rare_features.finish_step(self.optimizer, scale.gain)
+                        overflowed = started.overflowed if started else None
+                        self.rare_features.finish_step(self.optimizer, scale.gain, overflowed)
                 self.is_updating = False
         return losses
+
+    def _note_norm(self, weight: float) -> None:
+        norm = total_norm(p.grad for p in self.trained.parameters if p.grad is not None)
+        if self._started is None:
+            self.gradient_norms.append((norm, weight))
+            return
+        may_skip = self._started.overflowed is not None
+
+        def note(value: float) -> None:
+            is_skipped = may_skip and not math.isfinite(value)
+            self.gradient_norms.append((torch.tensor(value), 0.0 if is_skipped else weight))
+
+        self._started.read_later(norm, note)
 
     def gradient(self, indices: Sequence[int]) -> tuple[float, Tensor]:
         """Return the loss on some samples and its gradient as one vector, without stepping.
@@ -489,8 +555,9 @@ class ModelLearner:
         if has_user_loop:
             emit = ignore_aborts(emit)
         try:
+            # A scaled gradient is right only after the pass, which may also have to be repeated.
             loss, has_changed = stream_backward(
-                trained, backward, sent_N, factor, emit, self._original_N
+                trained, backward, sent_N, factor, emit, self._original_N, not self._scales_loss
             )
         except VoidGradient as error:
             return error.loss
@@ -536,6 +603,7 @@ class ModelLearner:
     def reset_optimizer(self) -> None:
         """Clear the optimizer's state, which was computed from values that are not finite."""
         self.optimizer.state.clear()
+        self._loss_scale.unsettle()
 
     def _finish_gradient(self) -> None:
         """Let a user's loop, or the task's hooks, change the gradient before the step."""
@@ -547,7 +615,7 @@ class ModelLearner:
         """Return the loss on some samples, and leave its gradient in the parameters."""
         with self.random_state:
             try:
-                loss = self._compute_gradient(next(self._batches(indices)))
+                loss = float(self._compute_gradient(next(self._batches(indices))))
             except NoLoss, StopIteration:
                 loss = 0.0
                 self.batch_weight = 0.0
@@ -571,7 +639,7 @@ class ModelLearner:
         with self.inputs.reading(indices):
             return self.task.fetch(indices)
 
-    def _compute_gradient(self, batch: Batch) -> float:
+    def _compute_gradient(self, batch: Batch) -> Loss:
         """Return the loss on a batch, and leave its gradient in the parameters."""
         self.optimizer.zero_grad()
         if self.setup.user_loop is not None:
@@ -592,15 +660,34 @@ class ModelLearner:
         loss = with_less_memory(
             lambda: self._task_gradient(batch), lambda: self._use_less_memory(batch, restore)
         )
+        self._note_loss(loss)
         if rewind is not None:
-            repeat = functools.partial(self._repeat_loss, batch, rewind)
-            self.gradient_check.add(measure_slope(self.model, loss, repeat))
-        return self._note_loss(loss)
-
-    def _note_loss(self, loss: float) -> float:
-        if self.first_loss is None:
-            self.first_loss = loss
+            self._check_gradient(loss, functools.partial(self._repeat_loss, batch, rewind))
         return loss
+
+    def _note_loss(self, loss: Loss) -> Loss:
+        started = self._started
+        number = self.num_steps + 1
+
+        def note(value: float) -> None:
+            if started is not None:
+                remedy = FLOAT16_REMEDY if self._scales_loss else ""
+                started.losses.append(finite_value(value, number, remedy))
+            if self.first_loss is None:
+                self.first_loss = value
+
+        if started is None:
+            note(float(loss))
+        else:
+            started.read_later(torch.as_tensor(loss), note)
+        return loss
+
+    def _check_gradient(self, loss: Loss, repeat: Callable[[], Loss]) -> None:
+        if self._started is not None and isinstance(loss, Tensor):
+            slope = slope_on_device(self.model, loss, repeat)
+            self._started.read_later(slope, self.gradient_check.add)
+        else:
+            self.gradient_check.add(measure_slope(self.model, float(loss), repeat))
 
     def _is_check_due(self) -> bool:
         # The task of a stream carries a state from one batch to the next.
@@ -608,7 +695,7 @@ class ModelLearner:
             return False
         return not isinstance(self.sample_order, SequentialOrder)
 
-    def _repeat_loss(self, batch: Batch, rewind_draws: Callable[[], None]) -> float:
+    def _repeat_loss(self, batch: Batch, rewind_draws: Callable[[], None]) -> Loss:
         """Compute a batch's loss again. Without gradients, a compiled model would compile anew."""
         rewind_draws()
         if self.accumulating_task is not None:
@@ -617,7 +704,10 @@ class ModelLearner:
             losses = self.batch_parts.partial_losses(batch)
         else:
             losses = iter([self.keras_parts.total_loss(self.task.loss(self.model, batch))])
-        return sum(map(float, map(Tensor.detach, losses)))
+        return sum(map(self._value_of, losses))
+
+    def _value_of(self, loss: Tensor) -> Loss:
+        return float(loss.detach()) if self._started is None else loss.detach().float()
 
     def _use_less_memory(self, batch: Batch, restore_draws: Callable[[], None] | None) -> bool:
         """Discard a pass that ran out of memory, and return whether another one may fit."""
@@ -630,29 +720,48 @@ class ModelLearner:
             return self.task.use_less_memory()
         return self.batch_parts.reduce(batch)
 
-    def _task_gradient(self, batch: Batch) -> float:
+    def _task_gradient(self, batch: Batch) -> Loss:
+        return self._propagate(functools.partial(self._partial_losses, batch))
+
+    def _partial_losses(self, batch: Batch) -> Iterable[Tensor]:
         if self.accumulating_task is not None:
-            return self._accumulate_gradient(self.accumulating_task, batch)
+            return self.accumulating_task.partial_losses(self.model, batch)
         if self.batch_parts.max_samples is not None:
-            return sum(map(self._backward, self.batch_parts.partial_losses(batch)))
+            return self.batch_parts.partial_losses(batch)
         loss = self.task.loss(self.model, batch)
         self.batch_weight = mean_weight(loss, self.batch_weight)
         loss = self.keras_parts.total_loss(loss)
         if self.hooks.may_unfreeze:
             self.follow_script()
-        return self._backward(loss)
+        return [loss]
 
-    def _accumulate_gradient(self, task: AccumulatingTask, batch: Batch) -> float:
-        def backward(scale: float = 1.0) -> float:
-            losses = task.partial_losses(self.model, batch)
-            return sum(map(functools.partial(self._backward, scale=scale), losses))
+    @property
+    def _scales_loss(self) -> bool:
+        is_float16 = getattr(self.task, "dtype", None) is torch.float16
+        return is_float16 and self.setup.user_loop is None
 
-        if is_language_model(task) and task.dtype == torch.float16:
-            return self._loss_scale.backward(self.trained.parameters, backward)
-        return backward()
+    def _propagate(self, compute_losses: Callable[[], Iterable[Tensor]]) -> Loss:
+        """Return the sum of some losses, and leave its gradient in parameters that had none."""
+        if not self._scales_loss:
+            return sum(map(self._backward, compute_losses()))
 
-    def _backward(self, loss: Tensor, scale: float = 1.0) -> float:
-        value = finite_value(loss, self.num_steps + 1)
+        def backward(scale: float) -> Loss:
+            return sum(map(functools.partial(self._backward, scale=scale), compute_losses()))
+
+        parameters = self.trained.parameters
+        started = self._started
+        if started is not None and self._loss_scale.is_settled and can_skip_steps(self.optimizer):
+            return self._loss_scale.backward_without_wait(parameters, backward, started)
+        self._started = None  # No scale can repair a loss that is not finite, so it is read first.
+        try:
+            return self._loss_scale.backward(parameters, backward)
+        finally:
+            self._started = started
+
+    def _backward(self, loss: Tensor, scale: float = 1.0) -> Loss:
+        value = self._value_of(loss)
+        if isinstance(value, float):
+            finite_value(value, self.num_steps + 1)
         if scale != 1:
             loss = loss * scale
         loss.backward()  # type: ignore[no-untyped-call]
@@ -688,7 +797,7 @@ class ModelLearner:
     def full_model_gradient(self, batch: Batch, is_last: bool) -> float | None:
         """Compute the whole model's gradient in place of a pipeline, for simulations."""
         with self.random_state:
-            loss = self._compute_gradient(batch)
+            loss = float(self._compute_gradient(batch))
         return loss if is_last else None
 
     def step_stage(self, stage: Stage) -> None:
@@ -818,6 +927,7 @@ class ModelLearner:
         self._trained_parameters.share(private["trained"])
         self.abandon_send_buffers()
         load_optimizer_state(private, self.optimizer, self.scheduler, self.progress)
+        self._loss_scale.unsettle()
         self.random_state.restore(private["draws"])
         if self.setup.user_loop is not None and private.get("reads_ahead"):
             self.setup.user_loop.expect_read_ahead()
@@ -852,7 +962,7 @@ class _ScratchLearner(ModelLearner):
         return self._frozen.run(functools.partial(super().backward, indices))
 
 
-def finite_value(loss: Tensor, step: int) -> float:
+def finite_value(loss: Loss, step: int, remedy: str = "") -> float:
     """Return a loss as a float, or raise NonFiniteError if it is NaN or infinite.
 
     >>> import torch
@@ -860,42 +970,10 @@ def finite_value(loss: Tensor, step: int) -> float:
     Traceback (most recent call last):
     coterie.errors.NonFiniteError: The loss is inf at step 7. Lower the learning rate, ...
     """
-    value = float(loss.detach())
+    value = float(loss.detach() if isinstance(loss, Tensor) else loss)
     if not math.isfinite(value):
         raise NonFiniteError(
             f"The loss is {value} at step {step}. Lower the learning rate, or check the data for "
-            "invalid samples."
+            f"invalid samples. {remedy}".rstrip()
         )
     return value
-
-
-class Remarks:
-    """Collects the warnings about a learner's data and precision, so that each is reported once."""
-
-    def __init__(self, learner: ModelLearner, timed_agent: str = "") -> None:
-        self._learner = learner
-        self._timed_agent = timed_agent  # the agent's name, if its waits for input are real
-        self._reported: set[str] = set()
-        self.check_lines = learner.check_learning()  # These are shown as notes.
-        chooses_precision = is_language_model(learner.task)
-        self._precision_warning = "" if chooses_precision else slow_dtype_warning(learner.model)
-
-    def new_remarks(self) -> list[str]:
-        """Return the warnings that have appeared since the last call."""
-        task = self._learner.task
-        collector = self._learner.collector
-        texts = [*self.check_lines]
-        if isinstance(task, RemarkingTask):
-            texts += task.remarks(self._learner.model)
-        if collector is not None:
-            texts += collector.remarks()
-        texts += [*self._learner.batch_parts.warnings, self._precision_warning]
-        texts += self._learner.base_warnings
-        if self._timed_agent:
-            starvation = self._learner.inputs.warning(self._timed_agent)
-            if starvation:
-                texts.append(starvation)
-                self._timed_agent = ""
-        new_texts = [text for text in dict.fromkeys(texts) if text and text not in self._reported]
-        self._reported.update(new_texts)
-        return new_texts

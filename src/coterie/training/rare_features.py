@@ -25,7 +25,9 @@ class RareFeatures:
         self._num_steps = 0
 
     @torch.no_grad()
-    def finish_step(self, optimizer: Optimizer, gain: float) -> None:
+    def finish_step(
+        self, optimizer: Optimizer, gain: float, overflowed: Tensor | None = None
+    ) -> None:
         """Add more of their gradients to Adam's momentum. Call it at the end of a scaled step."""
         if not isinstance(optimizer, Adam):
             return
@@ -43,7 +45,10 @@ class RareFeatures:
             weight = margin * (1 - float(group["betas"][0])) * (-1 if group["maximize"] else 1)
             for each in self._tensors.intersection(group["params"]):
                 if each.grad is not None and "exp_avg" in optimizer.state.get(each, ()):
-                    optimizer.state[each]["exp_avg"].add_(each.grad, alpha=weight)
+                    gradient = each.grad
+                    if overflowed is not None:  # The optimizer may have skipped this step.
+                        gradient = gradient.masked_fill(overflowed.bool(), 0)
+                    optimizer.state[each]["exp_avg"].add_(gradient, alpha=weight)
 
 
 def _mostly_untouched(parameters: list[Tensor]) -> set[Tensor]:

@@ -17,7 +17,8 @@ from coterie.tasks.inputs.starvation import starvation_warning
 from coterie.tasks.inputs.workers import ThreadWorkers
 from coterie.tasks.multi_task.task import MultiTask
 from coterie.tasks.supervised import Supervised
-from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
+from coterie.training.learner import LearnerSetup, ModelLearner
+from coterie.training.remarks import Remarks
 
 BATCHES = [[n, n + 1, n + 2] for n in range(0, 30, 3)]
 

@@ -44,9 +44,10 @@ from coterie.tasks.base import MultiSourceTask
 from coterie.tasks.sharing.receiver import is_remote
 from coterie.training.checksums import digest_of
 from coterie.training.learned_buffers import LearnedBuffers
-from coterie.training.learner import ModelLearner, Remarks
+from coterie.training.learner import ModelLearner
 from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.outliers import SizeHistory
+from coterie.training.remarks import Remarks
 from coterie.training.round_vectors import RoundVectors
 from coterie.training.serialization import Concatenation, as_vector, state_parts
 from coterie.training.sketches import sketch_of

@@ -35,11 +35,13 @@ from coterie.knowledge.student import AuxiliaryLoss, StudentBatch
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.datasets.samples import to_device
-from coterie.training.learner import LearnerSetup, ModelLearner, Remarks, finite_value
+from coterie.training.learner import LearnerSetup, ModelLearner, finite_value
 from coterie.training.optimizer_state import learning_rate_of
+from coterie.training.remarks import Remarks
 from coterie.training.sample_order import SampleOrder
 from coterie.training.serialization import copy_to_cpu, pack_state, tensor_parts, unpack_state
 from coterie.training.snapshot import MODEL_FILE
+from coterie.training.started_step import Loss
 from coterie.types import Batch, Layout
 
 TRUNK = "trunk"
@@ -324,16 +326,22 @@ class _StudentLearner(ModelLearner):
         self._finish_gradient()
         self.optimizer.step()
 
-    def _compute_gradient(self, batch: Batch) -> float:
-        if self.other_loss is not None:
+    def _compute_gradient(self, batch: Batch) -> Loss:
+        if (other_loss := self.other_loss) is not None:
             self.optimizer.zero_grad()
-            return self._backward(self.other_loss(batch))
+            return self._propagate(lambda: [other_loss(batch)])
         if not self.auxiliary_losses:
             return super()._compute_gradient(batch)
         self.optimizer.zero_grad()
+        own_losses: list[float] = []  # A pass that overflows in float16 is repeated.
+        self._propagate(lambda: [self._total_loss(batch, own_losses)])
+        return own_losses[-1]
+
+    def _total_loss(self, batch: Batch, own_losses: list[float]) -> Tensor:
+        """Return the sum of all losses, and append that of the task to `own_losses`."""
         with capture_features(self.adapter, self.model) as captured:
             loss = self.keras_parts.total_loss(self.task.loss(self.model, batch))
-        value = finite_value(loss, self.num_steps + 1)
+        own_losses.append(finite_value(loss, self.num_steps + 1))
         inputs_B, targets_B = self.adapter.split_batch(to_device(batch.data, device_of(self.model)))
         # Without features, no auxiliary loss needs them: see `features`.
         batch_context = StudentBatch(
@@ -341,6 +349,4 @@ class _StudentLearner(ModelLearner):
         )
         for auxiliary_loss in self.auxiliary_losses.values():
             loss = loss + auxiliary_loss(self._student, batch_context)
-        finite_value(loss, self.num_steps + 1)
-        loss.backward()  # type: ignore[no-untyped-call]
-        return value
+        return loss

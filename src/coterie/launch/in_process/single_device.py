@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 import time
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, tee
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import psutil
 import torch
@@ -17,7 +18,7 @@ from coterie.agents.runtime.raised_error import describe_raised, with_fitting_ba
 from coterie.config.job import Job
 from coterie.coordinator.failure_text import failure_text
 from coterie.coordinator.progress_watch import train_watched
-from coterie.errors import Aborted
+from coterie.errors import Aborted, NonFiniteError
 from coterie.launch.start.command_clock import command_age_s
 from coterie.machine.compute.torch_device import best_device
 from coterie.monitor.keras_callbacks import KerasCallbacks
@@ -37,12 +38,14 @@ from coterie.runs.log import events
 from coterie.runs.recorder import MemoryEvents, RunEnd, RunRecorder
 from coterie.serving.loading.delivery import check_delivery
 from coterie.tasks.kept_environments import close_environments
-from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
+from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.optimizer_state import followed_by, learning_rate_of
 from coterie.training.random_state import repeatable
+from coterie.training.remarks import Remarks
 from coterie.training.sample_order import sample_order_of
 from coterie.training.serialization import Concatenation, tensor_parts
 from coterie.training.snapshot import Snapshot
+from coterie.training.started_step import StartedStep
 
 if TYPE_CHECKING:
     from coterie.tasks.reinforcement.evaluation_schedule import Occasion
@@ -64,6 +67,14 @@ def checkpoint_files(learner: ModelLearner, num_steps: int) -> dict[str, FileDat
     return snapshot.files(AGENT_NAME)
 
 
+class _RunningStep(NamedTuple):
+    """A step whose loss has not been read."""
+
+    started: StartedStep
+    number: int
+    batch: list[int]
+
+
 @dataclass
 class SingleDeviceRun:
     """A run on one device, in this process."""
@@ -82,6 +93,7 @@ class SingleDeviceRun:
             self._memory.limits_bytes[AGENT_NAME] = self.job.agents.memory
         self._resumed: LoadedCheckpoint | None = None
         self._steps_of_others = 0  # steps that other agents took before a resume
+        self._running: deque[_RunningStep] = deque()
         self._last_saved_step = 0
         self._is_saved = False  # whether nothing has changed since the last checkpoint
         self._compute_s = self._padding_s = self._baseline_s = 0.0
@@ -179,22 +191,17 @@ class SingleDeviceRun:
         for index, batch in enumerate(batches):
             self._is_saved = False
             self._callbacks.begin_batch(index)
-            began_s = time.perf_counter()
             try:
-                with learner.checking_rollouts(self._check_rollout):
-                    loss = learner.step(batch)
+                self._take_step(batch)
             except Aborted:
                 break
-            step_s = time.perf_counter() - began_s
-            self._compute_s += step_s
-            self._padding_s += step_s * learner.padding_fraction([batch])
-            record.add_step(self.num_steps, len(batch), loss)
             self._callbacks.end_batch(index, record.epoch_loss)
             self._between_steps()
             if not record.is_epoch_complete:
                 self._evaluate_if_worthwhile()
             if self._stop_reason():
                 break
+        self._finish_steps()
         self._log_committed()
         if record.is_epoch_complete:
             self._is_saved = False
@@ -204,6 +211,37 @@ class SingleDeviceRun:
             if (record.is_evaluation_due or self._needs_scores) and not self._is_adaptive:
                 self._evaluate()
             learner.end_epoch(record.data_epoch + 1, epoch.loss, record.metrics)
+
+    def _take_step(self, batch: list[int]) -> None:
+        """Start a step, and read the previous one's loss while a GPU computes this one."""
+        learner = self.learner
+        learning_rate = learning_rate_of(learner.optimizer)
+        try:
+            with learner.checking_rollouts(self._check_rollout):
+                started = learner.start_step(batch)
+        except Exception:
+            self._finish_steps()  # The cause may be an earlier loss that was not finite.
+            raise
+        self._running.append(_RunningStep(started, self.num_steps + 1, batch))
+        learner.count_step()
+        has_callbacks = self._callbacks is self.run.show  # They may read the loss and the weights.
+        has_previous = len(self._running) > 1
+        try:
+            self._finish_steps(num_kept=1 if started.is_late and not has_callbacks else 0)
+            if has_previous and self.run.is_progress_due():  # The record still ends with that step.
+                self._report_progress(learning_rate)
+        finally:
+            self._record.add_samples(self.num_steps, len(batch))
+
+    def _finish_steps(self, num_kept: int = 0) -> None:
+        """Wait for started steps, or raise NonFiniteError if their weights must not be used."""
+        while len(self._running) > num_kept:
+            started, number, batch = self._running[0]
+            started.wait()
+            self._running.popleft()
+            self._compute_s += started.seconds
+            self._padding_s += started.seconds * self.learner.padding_fraction([batch])
+            self._record.add_loss(number, len(batch), started.loss)
 
     def _next_epoch_batches(self) -> Iterator[list[int]]:
         record = self._record
@@ -215,16 +253,16 @@ class SingleDeviceRun:
         if committed:
             self.run.log(committed)
 
-    def _report_progress(self) -> None:
-        self._log_progress()
+    def _report_progress(self, learning_rate: float | None) -> None:
+        self.run.log(self._record.progress(self.run.elapsed_s, learning_rate))
         self._log_data_warnings()
         self.run.log_written()
         self._memory.record(AGENT_NAME, psutil.Process().memory_info().rss)
 
     def _between_steps(self) -> None:
         run = self.run
-        if run.is_progress_due():
-            self._report_progress()
+        if not self._running and run.is_progress_due():
+            self._report_progress(learning_rate_of(self.learner.optimizer))
         run.poll_requests()
         if run.is_checkpoint_due() and not run.is_interrupted:  # A stopping run saves at its end.
             run.log_written()
@@ -249,7 +287,7 @@ class SingleDeviceRun:
         run = self.run
         run.poll_requests()
         if run.is_progress_due():
-            self._report_progress()
+            self._report_progress(learning_rate_of(self.learner.optimizer))
         if self._stop_reason():
             self._stopping_since_s = min(self._stopping_since_s, run.elapsed_s)
         if run.elapsed_s > self._stopping_since_s + ROLLOUT_GRACE_S:
@@ -285,6 +323,7 @@ class SingleDeviceRun:
         return metrics or None
 
     def _evaluate(self, occasion: Occasion = "required") -> None:
+        self._finish_steps()
         self._log_data_warnings()
         began_s = time.monotonic()
         self._is_saved = False
@@ -309,6 +348,7 @@ class SingleDeviceRun:
 
     def _save(self) -> None:
         """Copy the learner's state, which a thread writes while training continues."""
+        self._finish_steps()
         self._log_committed()
         self._last_saved_step = self.num_steps
         self._is_saved = True
@@ -353,7 +393,10 @@ class SingleDeviceRun:
 
     def fail_by(self, error: Exception) -> RunEnd:
         """Save the run, and end it with an exception that the user's code has raised."""
-        self._save_steps()
+        try:
+            self._save_steps()
+        except NonFiniteError as earlier:
+            return self.run.fail(str(earlier))
         raised = with_fitting_batch(describe_raised(error), error, self.learner, self.job.batch)
         return self.run.fail(failure_text(self.job, AGENT_NAME, raised))
 

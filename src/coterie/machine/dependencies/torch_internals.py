@@ -106,6 +106,22 @@ class NeedsUnscaledGradients:
     found_inf = property(fset=_refuse_scaled_step)
 
 
+def can_skip_steps(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer's kernels follow `skipping_step`, as the fused ones do."""
+    is_fused = all(group.get("fused") for group in optimizer.param_groups)
+    return is_fused and getattr(optimizer, "_step_supports_amp_scaling", False)
+
+
+@contextmanager
+def skipping_step(optimizer: Optimizer, overflowed: Tensor) -> Iterator[None]:
+    """Skip the block's step if a flag on the device is 1, in the way that `GradScaler` does."""
+    vars(optimizer)["found_inf"] = overflowed
+    try:
+        yield
+    finally:
+        vars(optimizer).pop("found_inf", None)
+
+
 def uncompiled(module: nn.Module) -> nn.Module:
     """Return the module inside a `torch.compile` wrapper, or the module itself."""
     is_wrapper = type(module).__module__.startswith(COMPILER)
