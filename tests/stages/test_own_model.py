@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,24 @@ def test_a_split_that_is_resumed_trains_like_one_device(task, blocks, tmp_path, 
         train(tmp_path, task, first.folder)
     resumed = train(tmp_path, {**task, "blocks": blocks, "stages": 2}, first.folder)
     assert_same(resumed, train(tmp_path, task))
+
+
+@pytest.mark.parametrize("precision", ["bfloat16", pytest.param("float16", marks=pytest.mark.slow)])
+def test_stages_train_in_the_precision_of_the_job(precision, tmp_path, monkeypatch):
+    use_threads(monkeypatch)
+    task, computed = {**POINTS, "precision": precision}, set()
+
+    def record(module, inputs, output):
+        if isinstance(module, torch.nn.Linear) and threading.current_thread() is not main:
+            computed.add((module.training, output.dtype))
+
+    main = threading.current_thread()
+    with torch.nn.modules.module.register_module_forward_hook(record):
+        split = train(tmp_path, {**task, "blocks": ".", "stages": 2}, until={"steps": 2})
+    assert computed >= {(True, getattr(torch, precision)), (False, torch.float32)}
+    assert (False, getattr(torch, precision)) not in computed
+    whole = train(tmp_path, task, until={"steps": 2})
+    assert split.summary["metrics"] == pytest.approx(whole.summary["metrics"], rel=1e-2)
 
 
 def test_a_batch_can_be_smaller_than_the_number_of_agents(tmp_path, monkeypatch):

@@ -9,6 +9,7 @@ from pydantic import Field
 from coterie.config.data_names import DataNames, Encoding
 from coterie.config.fields import Positive, omitted_if_none
 from coterie.config.images_spec import Name
+from coterie.config.precision import Precision
 from coterie.config.task_section import PretrainedSpec
 
 
@@ -28,6 +29,7 @@ class HubSpec(PretrainedSpec):
     by default, and a resumed run keeps its version."""
     max_grad_norm: Positive | None = 1.0
     """The norm to which gradients are clipped."""
+    precision: Precision = "auto"
 
     model_builder = "coterie.tasks.hub.model:trained_model"
 

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from coterie.config.fields import CallableRef, Flag, Positive, omitted_if_none
+from coterie.config.precision import Precision
 from coterie.config.task_section import PretrainedSpec
 from coterie.config.use_spec import UseSpec
 from coterie.errors import JobError
@@ -93,6 +94,7 @@ class ImagesSpec(PretrainedSpec):
     use: UseSpec | None = None
     """Changes to how the trained model reads raw input. By default it reads images as in
     training."""
+    precision: Precision = "auto"
 
     builder = "coterie.tasks.images:images_task"
     model_builder = "coterie.tasks.image_models:trained_model"

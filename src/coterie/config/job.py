@@ -556,6 +556,15 @@ class Job(JobSection):
             return self.task.tasks
         return {"": self.task} if self.task else {}
 
+    def with_own_precision(self, spec: AnySpec) -> AnySpec:
+        """Return one of `named_tasks` with the precision that the rest of the job implies."""
+        if self.task is None or spec.precision != "auto" or spec.kind == "language_model":
+            return spec
+        precision = self.task.precision  # Separate tasks inherit it.
+        if precision == "auto" and self.deterministic:  # The device must not decide the result.
+            precision = "float32"
+        return spec.model_copy(update={"precision": precision})
+
     def check_batch_per_agent(self) -> None:
         """Raise JobError unless the batch has a sample for each agent that holds a whole model."""
         if self.agents.num_requested is not None and self.batch < self.agents.num_requested:

@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, Self
 from pydantic import field_validator, model_validator
 
 from coterie.config.fields import CallableRef, with_short_form
+from coterie.config.precision import Precision
 from coterie.config.task_section import TaskSection
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import quoted_value
@@ -111,6 +112,7 @@ class ReinforcementSpec(TaskSection):
     newest, and a resumed run keeps its own."""
     use: UseSpec | None = None
     """How `predict`, `export` and `serve` use the trained policy."""
+    precision: Precision = "auto"
 
     builder = "coterie.tasks.building.reinforcement_task:reinforcement_task"
     has_datasets = False

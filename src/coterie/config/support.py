@@ -74,6 +74,20 @@ def _task_kind(job: AnyJob) -> str:
     return str(job.task.kind) if job.task else ""
 
 
+def _precisions(job: AnyJob) -> set[str]:
+    """Return the values of `precision` in a job's task and in its parts."""
+    tasks = (job.task, *job.task.subtasks.values()) if job.task else ()
+    return {task.precision for task in tasks}
+
+
+def _has_16_bits(job: AnyJob, kind: str) -> bool:
+    """Return whether a job asks for 16 bits for a task of this kind."""
+    return any(
+        task.kind == kind and job.with_own_precision(task).precision.endswith("16")
+        for task in job.named_tasks.values()
+    )
+
+
 def _algorithm(job: AnyJob) -> str:
     return str(job.federation.algorithm) if job.federation else ""
 
@@ -105,6 +119,8 @@ def _sum_only(compares: str, remedy: str) -> list[Restriction]:
 
 _OTHER_STRATEGY = "Choose another strategy, such as `local-sgd(8)`."
 _OTHER_PLACE = "Choose another strategy, or set `task.place: everywhere`."
+_NO_FLOAT16 = "Set it to `float32` or `bfloat16`."
+_ONLY_FLOAT32 = "Set it to `float32`."
 _NO_PIPELINE = "Choose a strategy without `Pipeline(...)`."
 _RECORD_LEVEL = "Remove it, or set `privacy.unit: record`."
 _MORE_AGENTS = "Remove it, or train with at least two agents."
@@ -390,6 +406,55 @@ _REINFORCEMENT = _group(
     ),
 )
 
+_PRECISIONS = (
+    _group(
+        "policies",
+        "Reinforcement learning tasks",
+        lambda job: True,
+        Restriction(
+            "precision",
+            "a `precision` of 16 bits",
+            "It would round away the small differences of values from which they learn.",
+            _ONLY_FLOAT32,
+            applies=lambda job: _has_16_bits(job, "reinforcement"),
+        ),
+    )
+    + _group(
+        "clustering",
+        "Clustering tasks",
+        lambda job: True,
+        Restriction(
+            "precision",
+            "a `precision` of 16 bits",
+            "It would round the centres and the counts of their samples.",
+            _ONLY_FLOAT32,
+            applies=lambda job: _has_16_bits(job, "clusters"),
+        ),
+    )
+    + _group(
+        "several",
+        "Jobs with several tasks",
+        lambda job: _task_kind(job) in ("multi", "separate"),
+        Restriction(
+            "float16",
+            "`precision: float16`",
+            "They combine several losses and gradients, which share no loss scale.",
+            _NO_FLOAT16,
+            applies=lambda job: "float16" in _precisions(job),
+        ),
+        Restriction(
+            "head-precision",
+            "a `precision` for a single head",
+            "The heads share the pass through the trunk.",
+            "Set `task.precision` instead.",
+            applies=lambda job: (
+                _task_kind(job) == "multi"
+                and any(head.precision != "auto" for head in job.task.tasks.values())
+            ),
+        ),
+    )
+)
+
 _ONE_MODEL = _group(
     "one-model",
     "Jobs that train one model",
@@ -433,6 +498,13 @@ _FEDERATIONS = _group(
     "Federated jobs",
     lambda job: job.federation,
     _setting("script", "Guests run a task, and are never sent a script."),
+    Restriction(
+        "task.precision",
+        "`task.precision: float16`, except for language models",
+        "Guests do not scale the loss of other tasks.",
+        _NO_FLOAT16,
+        applies=lambda job: _task_kind(job) != "language_model" and "float16" in _precisions(job),
+    ),
     Restriction(
         "task.forecast",
         "forecasts",
@@ -679,6 +751,13 @@ _DIFFERENTIAL_PRIVACY = _group(
     lambda job: _value(job, "privacy.epsilon"),
     _setting("deterministic", "Noise that can be reproduced can be subtracted."),
     Restriction(
+        "task.precision",
+        "`task.precision: bfloat16`, except for language models",
+        "Rounding could take the gradient of a record beyond its clipping norm.",
+        _ONLY_FLOAT32,
+        applies=lambda job: _task_kind(job) != "language_model" and "bfloat16" in _precisions(job),
+    ),
+    Restriction(
         "batch-norm",
         "layers that use batch statistics",
         "They learn from records without passing through the clipped gradient.",
@@ -765,10 +844,13 @@ _DETERMINISTIC = _group(
     ),
     Restriction(
         "precision",
-        "`task.precision: auto` or `float16`",
-        "The first depends on the device, and the loss scale of the second on earlier steps.",
-        "Set it to `float32` or `bfloat16`.",
-        applies=lambda job: getattr(job.task, "precision", "") in ("auto", "float16"),
+        "`task.precision: float16`, or `auto` for a language model",
+        "The loss scale of the first depends on earlier steps, and the second on the device.",
+        _NO_FLOAT16,
+        applies=lambda job: (
+            "float16" in _precisions(job)
+            or (_task_kind(job) == "language_model" and job.task.precision == "auto")
+        ),
     ),
     _setting("baselines", "Their length depends on measurements."),
     Restriction(
@@ -878,6 +960,9 @@ _PIPELINES = _group(
         "losses that need more than the outputs and targets",
         "The last stage has nothing else.",
         _NO_PIPELINE,
+    ),
+    Restriction(
+        "precision", "a `task.precision` of 16 bits", "Their stages use float32.", _NO_PIPELINE
     ),
 )
 
@@ -1157,7 +1242,7 @@ RESTRICTIONS: dict[str, Restriction] = {
     row.key: row
     for row in (
         *(*_SCRIPTS, *_SHARED_BATCHES, *_KERAS, *_SINGLE_AGENT, *_SEPARATE_TASKS, *_REINFORCEMENT),
-        *(*_ONE_MODEL, *_SPLITS, *_POST_TRAINING),
+        *(*_ONE_MODEL, *_PRECISIONS, *_SPLITS, *_POST_TRAINING),
         *(*_FEDERATIONS, *_GRADIENT_SUMS, *_SCAFFOLD, *_NO_FEDERATION, *_PRIVACY),
         *(*_DIFFERENTIAL_PRIVACY, *_SECURE_AGGREGATION, *_GUEST_PRIVACY, *_FLOWER),
         *(

@@ -14,6 +14,7 @@ from coterie.config.column_spec import ColumnSpec, DecimalMark, Name, Number, ch
 from coterie.config.data_names import DataNames, Encoding, listed
 from coterie.config.fields import CallableRef, Flag, Positive, omitted_if_none
 from coterie.config.forecast_spec import ForecastSpec
+from coterie.config.precision import Precision
 from coterie.config.task_section import PretrainedSpec
 from coterie.errors import JobError
 
@@ -84,6 +85,7 @@ class TableSpec(PretrainedSpec):
     model: CallableRef = CallableRef(call="coterie.tasks.tabular:network")
     """A function of `(num_inputs, num_outputs)` that returns a `torch.nn.Module`. The default is a
     multilayer perceptron with the arguments `width`, `depth` and `dropout`."""
+    precision: Precision = "auto"
 
     builder = "coterie.tasks.building.table_task:load_table_task"
     model_builder = "coterie.tasks.building.table_task:trained_model"

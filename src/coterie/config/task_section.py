@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
 from coterie.config.data_names import listed
 from coterie.config.fields import JobSection
+from coterie.config.precision import PrecisionName
 
 DATA_KEYS = {"train", "validation", "test"}
 SPLIT_VERSION: Final = 2
@@ -32,9 +33,13 @@ class BaseModelRef:
 class TaskSection(JobSection):
     """The keys of one kind of task, and what the rest of Coterie needs to know about that kind.
 
-    A subclass has a field `kind` with its name. It sets `builder` and `model_builder`, and defines
-    `scores` and `describe`. If it reads files, it names them in `train`, `validation` and `test`.
+    A subclass has the fields `kind`, with its name, and `precision`. It sets `builder` and
+    `model_builder`, and defines `scores` and `describe`. If it reads files, it names them in
+    `train`, `validation` and `test`.
     """
+
+    if TYPE_CHECKING:  # Subclasses declare it, because the order of keys is that of stored jobs.
+        precision: PrecisionName = "auto"
 
     builder: ClassVar[str]
     """A function of `(name, spec, root)` that loads the data and returns the task."""

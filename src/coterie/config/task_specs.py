@@ -32,6 +32,7 @@ from coterie.config.fields import (
 from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.precision import Precision
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_section import TaskSection
@@ -61,6 +62,7 @@ class DatasetTaskSection(TaskSection):
     use: UseSpec | None = None
     """How the trained model reads raw input and names its classes, such as `{classes: [cat, dog]}`.
     By default this is taken from the data."""
+    precision: Precision = "auto"
 
     builder = "coterie.tasks.building.dataset_task:dataset_task"
     model_builder = "coterie.tasks.building.dataset_task:trained_model"
@@ -325,6 +327,7 @@ class MultiSpec(_SeveralTasks):
     """The weight of each task when tasks are placed on agents. The default is 1."""
     use: UseSpec | None = None
     """How the trained model reads raw input. By default this is taken from the data."""
+    precision: Precision = "auto"
 
     builder = "coterie.tasks.building.multi_task:multi_task"
     model_builder = "coterie.tasks.building.multi_task:trained_model"
@@ -431,6 +434,7 @@ class SeparateSpec(_SeveralTasks):
     """How learners hold out samples for acceptance tests. `distinct` reads all samples once, and
     keeps those with equal inputs on one side. A new run uses it by default, and a resumed run keeps
     its split."""
+    precision: Precision = "auto"
 
     builder = "coterie.tasks.building.kinds:refuse_separate_tasks"
 

@@ -13,6 +13,7 @@ from coterie.model_split import Shard
 from coterie.shards.disk_tensors import DiskTensors
 from coterie.shards.loading import own_tensors
 from coterie.shards.passes import Forward, PartialPasses
+from coterie.tasks.mixed_precision import autocast, widened
 from coterie.tasks.outputs import extract_predictions
 from coterie.tasks.supervised import Supervised
 from coterie.types import Batch
@@ -75,7 +76,7 @@ class OwnShard:
     def outputs(self, hidden: Tensor, inputs: Tensor) -> Tensor:
         """Return the model's predictions for the output of its last block."""
         found = self._passes.after(self._forward(inputs), hidden.to(self.device), self._seed)
-        predictions: Tensor = extract_predictions(found)
+        predictions: Tensor = widened(extract_predictions(found))
         return predictions
 
     def summed_loss(self, hidden: Tensor, inputs: Tensor, targets: Tensor, /) -> Tensor:
@@ -88,8 +89,13 @@ class OwnShard:
         return {name: each for name, each in self.model.named_parameters() if each.requires_grad}
 
     def _forward(self, inputs: Tensor) -> Forward:
+        # Parts of a training pass run without gradients, so only the mode tells an evaluation.
+        is_training = any(each.training for each in self.model.modules())
+        dtype = self._task.dtype if is_training else torch.float32
+
         def forward() -> object:
-            return self.model(inputs.to(self.device, copy=True))
+            with autocast(self.device, dtype):
+                return self.model(inputs.to(self.device, copy=True))
 
         for module in self._always_evaluated:
             module.training = False

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Protocol, runtime_checkable
 import torch
 from torch import Tensor, nn
 
+from coterie.tasks.mixed_precision import MixedPrecision
 from coterie.types import Batch
 
 MAX_COSTS = 1_000_000  # The costs of more samples would not fit into one message.
@@ -202,7 +203,7 @@ class HeadTask(NamedTask, Protocol):
 
 
 @dataclasses.dataclass(frozen=True, eq=False, kw_only=True)
-class DatasetTask(abc.ABC):
+class DatasetTask(MixedPrecision, abc.ABC):
     """The base class of the built-in tasks with indexed samples, which are frozen dataclasses.
 
     `use` describes how the trained model reads raw input, with the keys of `task.use` in a job
@@ -213,6 +214,7 @@ class DatasetTask(abc.ABC):
     args: Mapping[str, Any] = dataclasses.field(init=False, repr=False)  # as in `NamedTask`
     train_samples: Sized = dataclasses.field(init=False, repr=False)
     use: Mapping[str, Any] | None = None
+    precision: str = "auto"
 
     @property
     def num_train(self) -> int:

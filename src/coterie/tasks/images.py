@@ -224,9 +224,10 @@ def images_task(name: str, spec: ImagesSpec, root: str) -> ImagesTask:
         ImageSet(*test, "", spec, augments=False),
         functools.partial(_cross_entropy, num_classes=len(spec.classes)),
         metrics={metric: METRICS[metric] for metric in metrics},
+        precision=spec.precision,
     )
     vars(task)["summary"] = data.summary
-    return task.with_small_test_batches() if spec.pretrained else task
+    return task.with_pretrained_model() if spec.pretrained else task
 
 
 def _cross_entropy(logits_BK: Tensor, labels_B: Tensor, num_classes: int) -> Tensor:

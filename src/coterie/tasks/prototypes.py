@@ -56,6 +56,7 @@ class Prototypes(DatasetTask):
         temperature: The factor on the mean squared distances that gives the logits.
         collate: A function that combines a list of samples into a batch.
         use: How the trained model reads raw input, with the keys of `task.use` in a job file.
+        precision: The precision of training, as `task.precision` in a job file.
 
     Raises:
         JobError: If an argument is out of range, there are fewer than two classes, a class has
@@ -144,7 +145,7 @@ class Prototypes(DatasetTask):
         """Compute the mean cross-entropy of the queries."""
         device = device_of(model)
         inputs, targets = to_device(batch.data, device)
-        return self.judge(model(inputs), targets, device)
+        return self.judge(self.in_precision(model, lambda: model(inputs)), targets, device)
 
     def judge(self, predictions: Any, targets: Any, device: torch.device) -> Tensor:
         """Compute the loss from the features of the queries and support samples."""

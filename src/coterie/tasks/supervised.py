@@ -54,6 +54,7 @@ from coterie.tasks.missing_targets import (
     num_answered,
     unreduced_loss,
 )
+from coterie.tasks.mixed_precision import HALF_DTYPES
 from coterie.tasks.outputs import extract_predictions, own_loss, predict_by_name
 from coterie.types import Batch
 
@@ -88,7 +89,7 @@ class SupervisedOptions(TypedDict, total=False):
     """Optional arguments of a supervised task.
 
     >>> sorted(SupervisedOptions.__optional_keys__)
-    ['collate', 'metrics', 'predict', 'use', 'weight']
+    ['collate', 'metrics', 'precision', 'predict', 'use', 'weight']
     """
 
     metrics: Mapping[str, Metric]  # higher is better
@@ -96,6 +97,7 @@ class SupervisedOptions(TypedDict, total=False):
     predict: Predict | None
     weight: Callable[[Any], float] | None
     use: Mapping[str, Any] | None
+    precision: str
 
 
 def predict_pairs(model: nn.Module, data: Any) -> tuple[Any, Any]:
@@ -149,6 +151,7 @@ class Supervised(DatasetTask):
         weight: A function that returns the number of units, such as tokens, that a batch's loss is
             averaged over. It is needed only if these are not samples.
         use: How the trained model reads raw input, with the keys of `task.use` in a job file.
+        precision: The precision of training, as `task.precision` in a job file.
 
     Raises:
         JobError: If an option is unknown, a dataset is empty, or the loss is not a mean.
@@ -186,7 +189,7 @@ class Supervised(DatasetTask):
         if unknown := options.keys() - SupervisedOptions.__optional_keys__:
             raise JobError(
                 f"`Supervised` has no option {', '.join(unknown)}. Its options are metrics, "
-                "collate, predict, weight and use."
+                "collate, predict, weight, use and precision."
             )
         metrics = dict(options.get("metrics") or {})
         collate = options.get("collate")
@@ -194,6 +197,7 @@ class Supervised(DatasetTask):
         args: dict[str, Any] = {"model": model, "train": train, "test": test, "loss": loss}
         args["metrics"] = metrics
         args |= {key: options.get(key) for key in ("collate", "predict", "weight", "use")}
+        args["precision"] = options.get("precision", "auto")
         self._set_fields(
             name=name,
             model=model,
@@ -205,6 +209,7 @@ class Supervised(DatasetTask):
             predict=predict or predict_pairs,
             get_weight=options.get("weight"),
             use=options.get("use"),
+            precision=args["precision"],
             args=args,
         )
 
@@ -221,6 +226,11 @@ class Supervised(DatasetTask):
         size = min(MAX_SMALL_BATCH, math.ceil(self.num_test / NUM_SMALL_BATCHES))
         self._set_fields(score_batch_size=size)
         return self
+
+    def with_pretrained_model(self) -> Self:
+        """Prepare for a slow model that Coterie has loaded itself, and may train in 16 bits."""
+        self._set_fields(auto_dtypes=HALF_DTYPES)
+        return self.with_small_test_batches()
 
     @property
     def is_pipeline_safe(self) -> bool:
@@ -425,7 +435,7 @@ class Supervised(DatasetTask):
         predict = predict_weighted if takes_weights else self.predict
         is_pair = predict is predict_pairs
         data = pair_to_device(model, data, device) if is_pair else to_device(data, device)
-        outputs, targets = predict(model, data)
+        outputs, targets = self.in_precision(model, lambda: predict(model, data))
         loss = self.judge(outputs, targets, device)
         if isinstance(targets, WeightedTargets):  # as in `compile`, metrics are not weighted
             targets = targets.targets

@@ -28,7 +28,7 @@ def setup_for_task(
     scheduler = job.scheduler
     optimizer = chosen_optimizer(spec, optimizer)
     return LearnerSetup(
-        task=from_spec(name, spec, job.root),
+        task=from_spec(name, job.with_own_precision(spec), job.root),
         optimizer=lambda params: instantiate(optimizer, job.root, params),
         scheduler=(lambda o: instantiate(scheduler, job.root, o)) if scheduler else None,
         scheduler_every=scheduler.every if scheduler else "epoch",

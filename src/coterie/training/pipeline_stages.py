@@ -20,6 +20,7 @@ from coterie.machine.compute.torch_device import fork_random_state
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.base import IndexedTask, StagedTask
 from coterie.tasks.datasets.samples import to_device
+from coterie.tasks.mixed_precision import asks_for_16_bits
 
 MAX_PROPOSED_CUTS = 12  # in an error message
 
@@ -68,6 +69,8 @@ def criterion_on(device: torch.device, task: IndexedTask) -> Callable[[Any, Any]
     """Return a task's loss function on a device. It must need only outputs and targets."""
     if not isinstance(task, StagedTask):
         raise JobError(unsupported("pipeline/loss", type(task).__name__))
+    if asks_for_16_bits(task):
+        raise JobError(unsupported("pipeline/precision"))
     criterion = task.criterion
     return criterion.to(device) if isinstance(criterion, nn.Module) else criterion
 

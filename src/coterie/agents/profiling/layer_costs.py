@@ -18,6 +18,7 @@ from coterie.agents.runtime import effects
 from coterie.debug_log import log_fallback
 from coterie.machine.dependencies.torch_internals import BatchNorm
 from coterie.tasks.base import StagedTask
+from coterie.tasks.mixed_precision import asks_for_16_bits
 from coterie.training.learner import ModelLearner
 from coterie.training.pipeline_stages import Stage
 
@@ -113,13 +114,14 @@ def _warm_stages(
 def _is_worth_cutting(learner: ModelLearner) -> bool:
     """Return whether a model is large and would train identically in a pipeline.
 
-    It would not if the task has its own loss, if the optimizer evaluates the loss repeatedly, or if
-    batch normalisation would see only parts of a batch.
+    It would not if the task has its own loss or asks for 16 bits, if the optimizer evaluates the
+    loss repeatedly, or if batch normalisation would see only parts of a batch.
     """
     return (
         sum(map(num_bytes, learner.model.parameters())) >= MIN_MODEL_BYTES
         and isinstance(learner.task, StagedTask)
         and learner.task.is_pipeline_safe
+        and not asks_for_16_bits(learner.task)
         and not learner.needs_closure
         and not any(isinstance(each, BatchNorm) for each in learner.model.modules())
     )

@@ -26,6 +26,7 @@ from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.datasets.sample_keys import group_duplicates, sample_keys
 from coterie.tasks.datasets.samples import to_device
+from coterie.tasks.mixed_precision import widened
 from coterie.tasks.prototypes import Prototypes
 from coterie.tasks.supervised import Supervised
 from coterie.types import Batch
@@ -277,7 +278,7 @@ def capture_features(adapter: TaskAdapter, model: nn.Module) -> Iterator[list[Te
     captured: list[Tensor] = []
 
     def capture(features: Tensor) -> None:
-        captured.append(features.flatten(1) if features.dim() > 2 else features)
+        captured.append(widened(features.flatten(1) if features.dim() > 2 else features))
 
     hook = adapter.hook_features(model, capture)
     try:

@@ -141,8 +141,9 @@ def _choose_columns(
 def _training_keys(num_train: int) -> dict[str, Any]:
     batch = min(256, max(16, 2 ** int(math.log2(max(1, num_train // 32)))))
     epochs = math.ceil(MIN_STEPS * batch / num_train)
+    arguments = {"lr": 0.002, "weight_decay": 0.1, "fused": True}
     return {
-        "optimizer": {"call": "torch.optim:AdamW", "with": {"lr": 0.002, "weight_decay": 0.1}},
+        "optimizer": {"call": "torch.optim:AdamW", "with": arguments},
         "batch": batch,
         "until": {"epochs": min(MAX_EPOCHS, max(MIN_EPOCHS, epochs))},
         "best": "test_loss",  # Accuracy on a small test set is too coarse to choose weights.

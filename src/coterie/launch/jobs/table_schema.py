@@ -73,8 +73,6 @@ def with_embeddings(job: dict[str, Any]) -> dict[str, Any]:
     optimizer = job["optimizer"]["with"]
     inputs = [column for column in task["columns"] if column["type"] != "ignored"]
     texts = [column for column in inputs if column["type"] == "text"]
-    if any("buckets" in column for column in inputs):
-        optimizer["fused"] = True  # Updating the embeddings takes most of a step.
     if texts and len(task.get("classes", ())) > MANY_CLASSES:
         task["model"]["with"]["depth"] = 1
         for column in texts:

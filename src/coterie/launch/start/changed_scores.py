@@ -47,7 +47,7 @@ OBJECTIVE_KEYS = {"max_new_tokens", "max_turns", "top_k", "divergence"}
 ACTING_KEYS = {"deterministic", "max_idle_steps"}
 # Every other key of a task can change what the score of given weights means.
 UNSCORED_KEYS = {"use", "blocks", "stages", "place", "priority", "agents", "optimizer", "balance"}
-UNSCORED_KEYS |= {"balance_version", "split_version", "revision"}
+UNSCORED_KEYS |= {"balance_version", "split_version", "revision", "precision"}
 UNSCORED_KEYS |= {"train", "jitter", "flip", "pretrained", "columns", "space_version"}
 # The digest of the images shows the effect of the first four, and a resume keeps the last.
 UNSCORED_KEYS |= {"layout", "test_layout", "label_column", "label_file", "pixel_range"}

@@ -33,7 +33,6 @@ class SplitOwnModel:
 
     max_grad_norm: float | None = None
     allows_compression = False  # the codecs are made for the hidden states of language models
-    scales_loss = False
     warnings: Sequence[str] = ()
 
     def __init__(self, job: Job) -> None:
@@ -48,6 +47,7 @@ class SplitOwnModel:
         self._is_random = checked.is_random
         self.work = Training(job.batch, 1, job.batch, trains_all=True, compute_bits=32)
         self.num_stages = spec.stages
+        self.scales_loss = spec.precision == "float16"
 
     def _check(self, job: Job) -> CheckedModel:
         try:

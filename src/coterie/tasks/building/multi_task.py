@@ -40,7 +40,7 @@ def multi_task(name: str, spec: MultiSpec, root: str) -> MultiTask:
     trunk = model_source(spec.trunk, root)
     balance = _build_balance(spec, root)
     task = MultiTask(name, trunk, tasks, balance, spec.place, spec.priority)
-    return task.with_balance_version(spec.balance_version)
+    return task.with_balance_version(spec.balance_version).with_precision(spec.precision)
 
 
 def _build_balance(spec: MultiSpec, root: str) -> str | dict[str, float] | Balance:

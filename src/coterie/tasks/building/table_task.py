@@ -78,7 +78,8 @@ class Rescaled(nn.Module):
 
     def forward(self, inputs: Tensor) -> Tensor:
         outputs: Tensor = self.network(inputs)
-        return outputs.reshape(-1, 1) * self.std + self.mean
+        # In 16 bits, a large mean would round the network's output away.
+        return outputs.reshape(-1, 1).float() * self.std + self.mean
 
 
 class EncodedTableTask(Supervised):
@@ -190,7 +191,9 @@ def table_task(
     kind = FactorisedTableTask if any(each.factors for each in spec.inputs) else EncodedTableTask
     model = functools.partial(build_model, spec, root)
     if spec.forecast:
-        task = kind(name, model, train, test, scaled_mse, **forecast_options(spec.forecast))
+        options = forecast_options(spec.forecast)
+        options["precision"] = spec.precision
+        task = kind(name, model, train, test, scaled_mse, **options)
         vars(task)["constant_scores"] = ()  # The baseline is among the metrics.
         return task
     return kind(
@@ -200,6 +203,7 @@ def table_task(
         test,
         F.cross_entropy if spec.classes else mse,
         metrics={metric: METRICS[metric] for metric in (*spec.scores, *further)},
+        precision=spec.precision,
     )
 
 
@@ -224,7 +228,7 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
     vars(task)["examples_digest"] = data.summary["digest"]  # The rows may be on another machine.
     vars(task)["text_lengths"] = data.summary["lengths"]
     vars(task)["lost_columns"] = data.summary["lost"]
-    return task.with_small_test_batches() if spec.pretrained else task
+    return task.with_pretrained_model() if spec.pretrained else task
 
 
 def _text_lengths(spec: TableSpec, codes_BW: Tensor) -> list[tuple[int, list[int]]]:

@@ -8,6 +8,7 @@ import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, ClassVar
 
+import torch
 from torch import Tensor, nn
 
 from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
@@ -23,20 +24,23 @@ from coterie.tasks.datasets.samples import Collate, batches_between
 from coterie.tasks.hooks import NormClipping, Progress, TrainingHooks
 from coterie.tasks.hub.model import build_hub_model, processor_of
 from coterie.tasks.inputs.pipeline import read_batch
+from coterie.tasks.mixed_precision import MixedPrecision
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.types import Batch
 
 
-class HubTraining(abc.ABC):
+class HubTraining(MixedPrecision, abc.ABC):
     """A task whose samples go through the model's processor, in `collate` or in its loss."""
 
     kind: ClassVar[str]
     score_batch_size: int
     is_divisible = True
+    auto_dtypes = (torch.bfloat16,)  # The activations of models such as T5 overflow float16.
     signature = Signature()  # The model's own processor describes its inputs.
 
     def __init__(self, name: str, spec: Seq2SeqSpec | DetectionSpec, root: str) -> None:
         self.name, self.spec, self.root = name, spec, root
+        self.precision = spec.precision
         self.args = spec.model_dump(exclude={"kind"})
         self.processor = processor_of(spec, root)
         self.collate: Collate = list

@@ -57,7 +57,7 @@ class TextClassifier(nn.Module):
     def forward(self, codes: Tensor) -> Tensor:
         cost = SKIPPING_PASS_TOKENS if can_skip_padding(self.model) else PASS_TOKENS
         logits = encode_texts(self.model, codes[:, -self.num_tokens :].long(), _logits, cost)
-        return logits * self.std + self.mean
+        return logits.float() * self.std + self.mean  # 16 bits would not resolve a large mean.
 
     def exported(self) -> Any:
         """Return a transformers model with the same outputs."""

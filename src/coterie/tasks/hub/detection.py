@@ -117,11 +117,13 @@ class ObjectDetection(HubTraining):
         ]
 
     def _forward(self, model: nn.Module, batch: Batch) -> Any:
-        return model(**to_device(batch.data.inputs, device_of(model)))
+        inputs = to_device(batch.data.inputs, device_of(model))
+        with self.autocast(model):
+            return model(**inputs)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         loss: Tensor = self._forward(model, batch).loss
-        return loss
+        return loss.float()
 
     def score_batch(self, model: nn.Module, batch: Batch) -> Any:
         outputs = self._forward(model, batch)

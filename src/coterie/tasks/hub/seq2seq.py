@@ -27,6 +27,7 @@ from coterie.runs.log.event_text import join_some
 from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.hub.base import HubTraining, digest
 from coterie.tasks.hub.padding import SKIPPING_PASS_TOKENS, can_skip_padding, skipping_padding
+from coterie.tasks.mixed_precision import autocast
 from coterie.tasks.sharing.loading import LoadedData
 from coterie.tasks.text_groups import length_groups
 from coterie.types import Batch
@@ -84,7 +85,7 @@ class Seq2Seq(HubTraining):
         return float(_num_labels(batch.data))
 
     def partial_losses(self, model: nn.Module, batch: Batch) -> Iterator[Tensor]:
-        return pair_losses(model, batch.data, self._max_tokens)
+        return pair_losses(model, batch.data, self._max_tokens, self.pass_dtype(model))
 
     def use_less_memory(self) -> bool:
         self._max_tokens //= 2
@@ -165,7 +166,10 @@ def tokenize_pairs(
 
 
 def pair_losses(
-    model: Any, pairs: Sequence[Pair], max_tokens: int = MICRO_BATCH_TOKENS
+    model: Any,
+    pairs: Sequence[Pair],
+    max_tokens: int = MICRO_BATCH_TOKENS,
+    dtype: torch.dtype = torch.float32,
 ) -> Iterator[Tensor]:
     """Yield the terms of the mean loss, for micro-batches of similar length."""
     device, total = device_of(model), _num_labels(pairs)
@@ -181,7 +185,7 @@ def pair_losses(
             )
             mask = tokens != IGNORED
             tokens = tokens.where(mask, model.config.pad_token_id or 0)
-            with skipping_padding(model, mask, labels != IGNORED):
+            with autocast(device, dtype), skipping_padding(model, mask, labels != IGNORED):
                 outputs = model(tokens, attention_mask=mask.long(), labels=labels, use_cache=False)
             yield outputs.loss * (_num_labels(part) / total)
 

@@ -216,6 +216,7 @@ class Lightning(DatasetTask):
         metrics: The names of values that `validation_step` logs, for which higher is better.
         collate: A function that combines a list of samples into a batch.
         use: How the trained model reads raw input, with the keys of `task.use` in a job file.
+        precision: The precision of training, as `task.precision` in a job file.
 
     Raises:
         JobError: If a dataset is empty.
@@ -267,7 +268,7 @@ class Lightning(DatasetTask):
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """Return the loss of `training_step`, or raise NoLoss if it returns None."""
-        with attached(model):
+        with attached(model), self.autocast(model):
             return training_loss(model, batch)
 
     def score(self, model: nn.Module) -> dict[str, float]:

@@ -384,6 +384,7 @@ class MultiTask(DatasetTask):
                 "priority": dict(priority or {}),
                 "use": use,
                 "balance_version": None,
+                "precision": self.precision,
             },
         )
         check_owners(self.place, self.sources, self.balance)
@@ -451,6 +452,12 @@ class MultiTask(DatasetTask):
             sources=sources if version == 1 else tuple(oversample(sources)),
             args={**self.args, "balance_version": version},
         )
+        return other
+
+    def with_precision(self, precision: str) -> MultiTask:
+        """Return a copy with this `task.precision`."""
+        other = copy.copy(self)
+        other._set_fields(precision=precision, args={**self.args, "precision": precision})
         return other
 
     def alone(self, name: str) -> NamedTask:
@@ -570,7 +577,8 @@ class MultiTask(DatasetTask):
         self, model: MultiTaskNet, groups: Sequence[SourceBatch], encode: Encode, size: int
     ) -> dict[str, TaskLoss]:
         with accept_single_sample(model) if has_single_sample(groups) else nullcontext():
-            return self._judge(model, groups, encode(model.trunk, groups), size)
+            features = self.in_precision(model, partial(encode, model.trunk, groups))
+            return self._judge(model, groups, features, size)
 
     def _judge(
         self, model: MultiTaskNet, groups: Sequence[SourceBatch], features: Sequence[Any], size: int
@@ -585,7 +593,8 @@ class MultiTask(DatasetTask):
                 if not num:
                     continue
                 inputs = encoded if answered is None else select_rows(encoded, answered)
-                loss = task.judge(model.heads[name](inputs), targets, device)
+                outputs = self.in_precision(model, partial(model.heads[name], inputs))
+                loss = task.judge(outputs, targets, device)
                 parts[name] = TaskLoss(
                     loss, num_train / (task.num_train * repeats[name]) * num / size
                 )

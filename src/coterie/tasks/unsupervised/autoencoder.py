@@ -60,6 +60,7 @@ class Autoencoder(DatasetTask):
             receives whatever the model returns, so it can also implement a variational loss.
         collate: A function that combines a list of samples into a batch.
         use: How the trained model reads raw input, with the keys of `task.use` in a job file.
+        precision: The precision of training, as `task.precision` in a job file.
 
     Raises:
         JobError: If a dataset is empty or not map-style.
@@ -116,7 +117,7 @@ class Autoencoder(DatasetTask):
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         inputs = move_tensor(batch.data[0], device_of(model))
-        return self.criterion(model(inputs), inputs)
+        return self.criterion(self.in_precision(model, lambda: model(inputs)), inputs)
 
     def anomaly(self, model: nn.Module, inputs: Tensor) -> Tensor:
         """Compute anomaly scores.

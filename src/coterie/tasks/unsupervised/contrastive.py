@@ -97,6 +97,7 @@ class Contrastive(DatasetTask):
             metric. Without them, the metrics are alignment and uniformity.
         collate: A function that combines a list of samples into a batch.
         use: How the trained model reads raw input, with the keys of `task.use` in a job file.
+        precision: The precision of training, as `task.precision` in a job file.
 
     Raises:
         JobError: If `temperature` or `group` is out of range, or a dataset is empty or not
@@ -161,7 +162,8 @@ class Contrastive(DatasetTask):
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         views, unused = batch.data
-        return self.criterion(model(move_tensor(views, device_of(model))), unused)
+        views = move_tensor(views, device_of(model))
+        return self.criterion(self.in_precision(model, lambda: model(views)), unused)
 
     def embed(self, model: nn.Module, inputs: Tensor) -> Tensor:
         """Compute the encoder's features.

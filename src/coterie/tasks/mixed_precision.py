@@ -1,0 +1,96 @@
+"""Applies `task.precision` to the tasks other than language models.
+
+Only the forward passes of training compute in 16 bits. Weights, losses and evaluations stay in
+float32, so the delivered model reproduces its score on any device.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from copy import copy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coterie.machine.compute.precision import DTYPES, tuned_dtype
+from coterie.machine.compute.torch_device import avoid_cudnn_attention, best_device
+from coterie.machine.dependencies.torch_modules import device_of
+from coterie.tasks.keras import keep_mask
+
+HALF_DTYPES = (torch.bfloat16, torch.float16)
+
+
+class MixedPrecision:
+    """The base class of the tasks that can train in 16 bits."""
+
+    precision: str = "auto"  # as in the job
+    # The types that `auto` may choose on a GPU. A user's model keeps its own result by default.
+    auto_dtypes: tuple[torch.dtype, ...] = ()
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """The type in which this machine trains. With float16, the learner scales the loss."""
+        if self.precision != "auto":
+            return DTYPES[self.precision]
+        if self.auto_dtypes and (fastest := tuned_dtype("auto", best_device())) in self.auto_dtypes:
+            return fastest
+        return torch.float32
+
+    def pass_dtype(self, model: nn.Module) -> torch.dtype:
+        """Return the type of a model's next pass. One without gradients is an evaluation."""
+        dtype = self.dtype
+        if dtype == torch.float32 or not torch.is_grad_enabled():
+            return torch.float32
+        is_on_cpu = device_of(model).type in ("cpu", "meta")
+        return torch.float32 if is_on_cpu and self.precision == "auto" else dtype
+
+    def autocast(self, model: nn.Module) -> AbstractContextManager[object]:
+        """Compute a model's pass in the task's precision."""
+        if (dtype := self.pass_dtype(model)) == torch.float32:
+            return nullcontext()
+        return autocast(device_of(model), dtype)
+
+    def in_precision(self, model: nn.Module, forward: Callable[[], Any]) -> Any:
+        """Run a model's pass in the task's precision, and return its outputs in float32."""
+        if (dtype := self.pass_dtype(model)) == torch.float32:
+            return forward()
+        with autocast(device_of(model), dtype):
+            outputs = forward()
+        return widened(outputs)
+
+
+def asks_for_16_bits(task: object) -> bool:
+    """Return whether a task's job demands 16 bits, so that float32 cannot stand in for them."""
+    return isinstance(task, MixedPrecision) and DTYPES.get(task.precision) in HALF_DTYPES
+
+
+def autocast(device: torch.device, dtype: torch.dtype) -> AbstractContextManager[object]:
+    """Compute in a type, which changes nothing for float32."""
+    if dtype == torch.float32 or device.type == "meta":
+        return nullcontext()
+    avoid_cudnn_attention()
+    # A cached weight has no gradient if the model first used it under `no_grad`.
+    return torch.autocast(device.type, dtype, cache_enabled=False)
+
+
+def widened(outputs: Any) -> Any:
+    """Convert the 16-bit tensors among a model's outputs to float32.
+
+    >>> widened({"mean": torch.ones(1).half(), "class": [torch.tensor(2)]})
+    {'mean': tensor([1.]), 'class': [tensor(2)]}
+    """
+    match outputs:
+        case Tensor() if outputs.dtype in HALF_DTYPES:
+            return keep_mask(outputs, outputs.float(), lambda mask: mask)
+        case dict():
+            converted = copy(outputs)  # The outputs of transformers also have attributes.
+            for key, value in outputs.items():
+                converted[key] = widened(value)
+            return converted
+        case tuple() if hasattr(outputs, "_fields"):
+            return type(outputs)(*map(widened, outputs))
+        case tuple() | list():
+            return type(outputs)([*map(widened, outputs)])
+    return outputs
