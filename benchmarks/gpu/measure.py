@@ -22,17 +22,19 @@ def run_on_card(
     command: Sequence[object],
     folder: Path,
     card: str,
-    num_steps: int,
+    num_steps: int | None,
     variables: Mapping[str, str] | None = None,
 ) -> list[Figures]:
     """Return the means over the last `num_steps` steps, for each process that has taken more.
 
+    None stands for the later half of a process's steps, such as the second of two epochs.
     Large kernels are priced but not computed. The peak memory is that of the whole process.
     """
     with TemporaryDirectory() as name:
         logs = Path(name, "log")
         env = emulated_cuda.environment(**emulated_cuda.CARDS[card], hollow=True, log=logs)
         env |= {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "USE_HUB_KERNELS": "NO"}
+        env |= {"HF_HUB_DISABLE_TELEMETRY": "1"}
         env |= {"COTERIE_DISCOVERY": "off", "XDG_CONFIG_HOME": name, "HF_HOME": name}
         env |= variables or {}
         words = [*map(str, command)]
@@ -41,6 +43,8 @@ def run_on_card(
             kind = OutOfMemory if "out of memory" in ended.stderr else RuntimeError
             raise kind(f"{' '.join(words)} failed:\n{ended.stdout[-2000:]}{ended.stderr[-4000:]}")
         processes = [[*map(json.loads, log.read_text().splitlines())] for log in logs.iterdir()]
+    if num_steps is None:
+        return [_means(steps[len(steps) // 2 - 1 :]) for steps in processes]
     return [_means(steps[-num_steps - 1 :]) for steps in processes if len(steps) > num_steps]
 
 
@@ -49,6 +53,7 @@ def _means(totals: Sequence[Mapping[str, int]]) -> Figures:
         return (totals[-1][name] - totals[0][name]) / (len(totals) - 1)
 
     return {
+        "steps": len(totals) - 1,
         "modelled_ms": mean("modelled_ns") / 1e6,
         "busy_share": mean("busy_ns") / mean("modelled_ns"),
         **{name: mean(name) for name in ("launches", "waits", "stalls")},

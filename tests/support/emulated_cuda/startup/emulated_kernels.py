@@ -28,6 +28,16 @@ def _rms_norm_backward(gradient, inputs, shape, rstd, weight, is_needed):
     return of_inputs.to(inputs.dtype) if is_needed[0] else None, of_weight if is_needed[1] else None
 
 
+def _widened_product(left, right, out_dtype, *, out=None):
+    assert left.dtype == right.dtype, "The factors of a product must have one type."
+    return torch.mm(left.to(out_dtype), right.to(out_dtype), out=out)
+
+
+def _widened_sum(term, left, right, out_dtype, **options):
+    assert left.dtype == right.dtype, "The factors of a product must have one type."
+    return torch.addmm(term.to(out_dtype), left.to(out_dtype), right.to(out_dtype), **options)
+
+
 def _examples(starts, *tensors):
     """Yield each example's part of tensors (tokens, heads, size) as (1, heads, tokens, size)."""
     assert starts.dtype == torch.int32, "The starts of examples must have the type int32."
@@ -73,6 +83,10 @@ def _packed_attention_backward(*arguments, scale=None, **options):
 
 # device.cpp calls these with CPU tensors, and counts each as one launch.
 ON_HOST = {
+    "mm.dtype": _widened_product,
+    "mm.dtype_out": _widened_product,
+    "addmm.dtype": _widened_sum,
+    "addmm.dtype_out": _widened_sum,
     "_fused_rms_norm_backward": _rms_norm_backward,
     "_flash_attention_forward": _packed_attention,
     "_flash_attention_backward": _packed_attention_backward,
