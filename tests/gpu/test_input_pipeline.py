@@ -5,9 +5,12 @@ import torch
 from torch import nn
 
 from coterie.config.images_spec import ImagesSpec
+from coterie.machine.compute import host_copies
+from coterie.machine.compute.torch_device import move_tensor
 from coterie.tasks import images
 from coterie.tasks.unsupervised.contrastive import Contrastive
 from coterie.training.learner import LearnerSetup, ModelLearner
+from tests.support.emulated_cuda import CARDS
 from tests.support.image_jobs import task_keys, write_images
 
 BATCH = [0, 3, 5, 8]
@@ -57,3 +60,17 @@ def test_the_default_views_of_images_are_made_on_the_device(gpu):
     assert counts.waits == 0, counts.places
     assert counts.to_device_bytes < 1.1 * samples[BATCH].nbytes
     assert torch.allclose(views.cpu(), learner(task, "cpu").fetch(BATCH).data[0], atol=1e-5)
+
+
+@pytest.mark.parametrize("copy", [host_copies.hand_over, move_tensor])
+def test_a_large_input_arrives_during_the_previous_step(gpu, copy):
+    gpu.configure(**CARDS["T4"], hollow=True)
+    pixels = torch.ones(8 << 20, dtype=torch.uint8).pin_memory()
+    matrix = torch.empty(4096, 4096, device="cuda")
+    torch.cuda.synchronize()
+    with gpu.count() as counts:
+        matrix @ matrix
+        total = copy(pixels, torch.device("cuda"))[:100].sum()
+    assert counts.waits == 0
+    assert counts.modelled_s - counts.busy_s < counts.to_device_bytes / 15.75e9 / 4
+    assert total == 100

@@ -425,6 +425,14 @@ class ModelLearner:
             self.count_step()
         return losses[0] if losses else 0.0
 
+    @property
+    def has_late_steps(self) -> bool:
+        """Whether `start_step` returns before the step has ended."""
+        if self.trained.device.type != "cuda":
+            return False
+        # Scripts, collectors, line searches and hooks act on the result of each step.
+        return not (self.setup.user_loop or self.needs_closure or self._has_step_hooks)
+
     def start_step(
         self,
         indices: Sequence[int],
@@ -437,10 +445,7 @@ class ModelLearner:
         A loss that is not finite may then raise NonFiniteError only in the result's `wait`, when it
         has spoiled the weights and the optimizer's state. Wait for all steps before either is read.
         """
-        device = self.trained.device
-        # Scripts, collectors, line searches and hooks act on the result of each step.
-        needs_result = self.setup.user_loop or self.needs_closure or self._has_step_hooks
-        step = StartedStep(device if device.type == "cuda" and not needs_result else None)
+        step = StartedStep(self.trained.device if self.has_late_steps else None)
         if step.is_late:
             self._started = step
             try:

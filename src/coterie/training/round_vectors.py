@@ -1,11 +1,13 @@
-"""Reuses the flat vectors of timed rounds, and keeps them on a GPU while it has memory to spare."""
+"""Reuses the flat vectors of timed rounds, and keeps them on a GPU while it has memory to spare.
+
+There, the exchange has its own stream, so that its copies do not wait behind the queued steps.
+"""
 
 from __future__ import annotations
 
 import threading
 import weakref
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
 from typing import TypeVar
 
 import torch
@@ -28,6 +30,7 @@ class RoundVectors:
 
     def __init__(self) -> None:
         self.device = CPU
+        self._stream: torch.cuda.Stream | None = None  # of the exchange, while they are on a GPU
         self._has_run_out = False
         self._spare: dict[str, Tensor] = {}
         self._on_gpu = weakref.WeakValueDictionary[int, Tensor]()
@@ -46,19 +49,41 @@ class RoundVectors:
             with self._lock:
                 self._spare.clear()
                 self.device = device
+                self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
     def run(self, compute: Callable[[], T]) -> T:
-        """Compute while no vector moves. If the GPU is full, compute again in main memory."""
-        # A new thread would begin on the first GPU.
-        with self._lock, nullcontext() if self.device == CPU else torch.cuda.device(self.device):
-            return with_less_memory(compute, self.make_room)
+        """Compute while no vector moves. If the GPU is full, compute again in main memory.
+
+        The work follows all earlier steps and the exchange's work, and precedes all later work.
+        """
+        with self._lock:
+            if (stream := self._stream) is None:
+                return with_less_memory(compute, self.make_room)
+            of_steps = torch.cuda.current_stream(self.device)
+            of_steps.wait_stream(stream)
+            try:
+                return with_less_memory(compute, self.make_room)
+            finally:
+                stream.wait_stream(of_steps)
+
+    def run_beside_steps(self, compute: Callable[[], T]) -> T:
+        """Act like `run`, but do not wait for steps. `compute` must not touch the model."""
+        with self._lock:
+            if (stream := self._stream) is None:
+                return with_less_memory(compute, self.make_room)
+            # A new thread would begin on the first GPU.
+            with torch.cuda.device(self.device), torch.cuda.stream(stream):
+                return with_less_memory(compute, self.make_room)
 
     def adopt(self, tree: object) -> None:
         """Move the tensors of a tree to where the other vectors are. Call this within `run`."""
-        for vector in tree_leaves(tree) if self.device != CPU else ():
+        if self._stream is None:
+            return
+        for vector in tree_leaves(tree):
             if isinstance(vector, Tensor):
                 if vector.is_cpu:
                     vector.data = vector.to(self.device)
+                vector.record_stream(self._stream)
                 self._on_gpu[id(vector)] = vector
 
     def take(self, role: str, size: int, dtype: torch.dtype, on_host: bool = False) -> Tensor:
@@ -90,7 +115,10 @@ class RoundVectors:
     def release(self) -> None:
         """Free the spare vectors, and move the others to main memory."""
         with self._lock:
+            if self._stream is not None:  # Either stream may still write to them.
+                torch.cuda.synchronize(self.device)
             self._spare.clear()
+            self._stream = None
             self.device = CPU
             for vector in list(self._on_gpu.values()):
                 vector.data = vector.cpu()

@@ -9,6 +9,8 @@ Shape suffixes: N trainable parameters.
 
 from __future__ import annotations
 
+import math
+
 from torch import Tensor
 
 from coterie.training.parameter_vector import ParameterVector
@@ -47,4 +49,4 @@ class DriftProbe:
             return None
         product = self._vectors.run(lambda: float(gradient_N.dot(correction_N)))
         self._vectors.give_back({ROLE: gradient_N})
-        return -product / 2
+        return -product / 2 if math.isfinite(product) else None  # The step has overflowed.

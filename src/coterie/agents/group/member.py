@@ -308,7 +308,7 @@ class GroupMember:
             self.learner.load_vector(self.global_params())
             self.learner.release_gradients()
             self.learner.inputs.expect(())
-            if queue.taken or queue.has_unfinished_step:
+            if queue.taken or queue.running or queue.has_unfinished_step:
                 queue.local.discard_steps()
 
     def rewound(self) -> AbstractContextManager[None]:

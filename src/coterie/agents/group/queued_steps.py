@@ -1,4 +1,8 @@
-"""Takes local steps from an agent's queue whenever the agent would otherwise wait."""
+"""Takes local steps from an agent's queue whenever the agent would otherwise wait.
+
+On a GPU, a step is recorded once the next one has been queued. Both loops here finish all steps
+before they return, so no other code sees weights whose loss is unknown.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from typing import Any, cast
 
 from coterie.agents.group.judging import report_slopes
 from coterie.agents.group.member import GroupMember
-from coterie.agents.group.timed_state import StepQueue, TakenStep
+from coterie.agents.group.timed_state import RunningStep, StepQueue, TakenStep
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.effects import EffectGenerator
 from coterie.errors import Aborted, NonFiniteError
@@ -25,6 +29,7 @@ def next_order(member: GroupMember) -> EffectGenerator[Any]:
     while True:
         queue = member.queue
         if queue is None or not queue.can_step:
+            yield from _finish_steps(member)
             order = yield effects.ReceiveMessage()
         elif (order := (yield effects.PollMessage())) is None:
             yield from _take_step(member, queue)
@@ -32,6 +37,7 @@ def next_order(member: GroupMember) -> EffectGenerator[Any]:
         if isinstance(order, QueuedLease) and queue is not None and order.queue == queue.id:
             queue.add(order)
         elif not isinstance(order, KeepChunks):  # The data feed has seen it on arrival.
+            yield from _finish_steps(member)
             return order
 
 
@@ -52,10 +58,13 @@ def beside_steps[T](member: GroupMember, work: EffectGenerator[T]) -> EffectGene
             if queue.can_step:
                 yield from _take_step(member, queue)
             else:
+                yield from _finish_steps(member)
                 yield effects.AwaitCollective(handle, unless=TAKE_LEASES)
+        yield from _finish_steps(member)
         return cast("T", (yield effects.FinishCollective(handle)))
     except Exception:
         yield effects.AbandonCollective(handle)
+        yield from _finish_steps(member)
         raise
 
 
@@ -85,39 +94,76 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
         progress = gain * job_steps * size / queue.newest.batch
         scale = StepScale(progress, math.sqrt(size / job_batch), gain, group_step)
         load = gain * progress
-    run = partial(learner.step, indices, mu, global_params_N, is_counted=False, scale=scale)
+    run = partial(learner.start_step, indices, mu, global_params_N, scale)
     computing_since_s = yield effects.Now(awaits_device=False)
     queue.has_unfinished_step = True
     try:
-        loss = yield effects.Compute(run, (size,))
+        started = yield effects.Compute(run, (size,), awaits_device=not learner.has_late_steps)
     except LoopEnded:  # The script has told the coordinator, which closes this queue.
         queue.batches.clear()
         return
-    except NonFiniteError as error:
-        queue.failure = str(error)
-        learner.reset_optimizer()
-        yield effects.SendMessage(queue.progress())
+    except Exception as error:
+        yield from _finish_steps(member)  # The cause may be an earlier loss that was not finite.
+        if queue.failure:
+            return
+        if not isinstance(error, NonFiniteError):
+            raise
+        yield from _fail(member, queue, error)
         return
     compute_s = (yield effects.Now(awaits_device=False)) - computing_since_s
     queue.stepped_at_s = ended_s = yield effects.WallTime()
 
-    step = TakenStep(
+    record = TakenStep(
         data_epoch=lease.data_epoch,
         spans=spans,
         num_samples=size,
         weight=size if learner.stated_weight is None else learner.stated_weight,
-        loss_sum=size * loss,
+        loss_sum=0.0,
         compute_s=compute_s,
         wall_s=ended_s - began_s,
         excess_cost=learner.excess_cost([indices]),
-        padding_s=compute_s * learner.padding_fraction([indices]),
+        padding_s=0.0,
         load=load,
         scale=scale,
     )
     queue.has_unfinished_step = False
     queue.batches.popleft()
-    queue.taken.append(step)
-    queue.unreported.append(step)
-    yield from report_slopes(member)
-    if ends_lease:
+    queue.running.append(RunningStep(started, record, indices))
+    queue.is_within_lease = not ends_lease
+    yield from _finish_steps(member, num_kept=1 if started.is_late else 0)
+    if ends_lease and not queue.failure:
         yield effects.SendMessage(queue.finish_lease())
+
+
+def _finish_steps(member: GroupMember, num_kept: int = 0) -> EffectGenerator[None]:
+    """Wait for the running steps except the last `num_kept`, and record them."""
+    queue = member.queue
+    while queue is not None and len(queue.running) > num_kept:
+        started, step, indices = queue.running.popleft()
+        compute_s = step.compute_s
+        if started.is_late:
+            try:
+                yield effects.Compute(started.wait, (), awaits_device=False)
+            except NonFiniteError as error:
+                yield from _fail(member, queue, error)
+                return
+            # The slower of the host and the GPU sets the pace. The host's time includes any rest.
+            compute_s = max(compute_s, started.seconds)
+        step = step._replace(
+            loss_sum=step.num_samples * started.loss,
+            compute_s=compute_s,
+            wall_s=step.wall_s + (compute_s - step.compute_s),
+            padding_s=compute_s * member.learner.padding_fraction([indices]),
+        )
+        queue.taken.append(step)
+        queue.unreported.append(step)
+        yield from report_slopes(member)
+
+
+def _fail(member: GroupMember, queue: StepQueue, error: NonFiniteError) -> EffectGenerator[None]:
+    """Stop stepping. The end of the round then discards this agent's steps."""
+    queue.failure = str(error)
+    queue.running.clear()
+    queue.has_unfinished_step = True
+    member.learner.reset_optimizer()
+    yield effects.SendMessage(queue.progress())

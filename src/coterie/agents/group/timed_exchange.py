@@ -111,7 +111,9 @@ class TimedExchange:
         self._vectors = member.vectors
         self._history = member.size_history
         self._is_judged = member.judges_updates
-        self._gradient_norms = _gradient_norms(member, queue)
+        self._gradient = 0.0
+        if self._is_judged:  # Later, reading the norms would wait behind the next steps.
+            self._gradient = largest_gradient(_gradient_norms(member, queue))
         self._buffer_change = partial(queue.buffers.change, self.sent_buffers)
         self._global_buffers = dict(queue.buffers.values)
         shares = RoundShares(self._members, dict.fromkeys(self._members, NO_LEASE), {})
@@ -134,11 +136,11 @@ class TimedExchange:
         if self.steps and self.update.is_averaged:
             num_samples = float(sum(step.num_samples for step in self.steps))
             fraction = tally.weights[self._name] / sum(tally.weights.values())
-            result.norms = UpdateNorms(HostCopy(self.update.products.cpu()), num_samples, fraction)
+            result.norms = UpdateNorms(HostCopy(self.update.products), num_samples, fraction)
         ended_s = yield effects.WallTime()
         result.seconds = ended_s - began_s
         if self.order.digest and self.update.is_averaged:
-            result.digest, result.sketch = self._vectors.run(self._summarise)
+            result.digest, result.sketch = self._vectors.run_beside_steps(self._summarise)
             result.digest_s = (yield effects.WallTime()) - ended_s
         self.result = result
 
@@ -193,8 +195,7 @@ class TimedExchange:
             return torch.zeros(0, dtype=torch.float64)
         num_samples = sum(step.num_samples for step in self.steps)
         loss = sum(step.loss_sum for step in self.steps) / max(1, num_samples)
-        gradient = largest_gradient(self._gradient_norms)
-        sizes = Sizes(gradient, loss, self._buffer_change(), self.update.size)
+        sizes = Sizes(self._gradient, loss, self._buffer_change(), self.update.size)
         weight = sum(step.weight for step in self.steps)
         return self._history.describe(self.order.last_round, sizes, weight, len(self.steps))
 

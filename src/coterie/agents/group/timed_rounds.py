@@ -100,7 +100,7 @@ def _commit(
         report.scaled = ScaledRound(drift, load, num_gradients, is_sparse)
     report.background_s = result.seconds
     now_s = yield effects.Now()
-    report.exchange_s = now_s - began_s - sum(step.compute_s for step in queue.taken)
+    report.exchange_s = max(0.0, now_s - began_s - sum(step.compute_s for step in queue.taken))
     if result.digest is not None:
         report.digest = result.digest
         report.sketch = result.sketch

@@ -12,6 +12,7 @@ from coterie.sync.sample_queues import next_batch_size
 from coterie.training.global_buffers import GlobalBuffers
 from coterie.training.learner import ModelLearner
 from coterie.training.local_state import LocalState
+from coterie.training.started_step import StartedStep
 from coterie.training.step_scaling import StepScale
 from coterie.training.step_schedule import StepSchedule
 from coterie.transport.control.timed_messages import QueuedLease, QueueProgress
@@ -43,10 +44,19 @@ class TakenStep(NamedTuple):
     scale: StepScale | None
 
 
+class RunningStep(NamedTuple):
+    """A local step whose loss has not been read."""
+
+    started: StartedStep
+    record: TakenStep  # without the loss, and with the times of the host
+    indices: list[int]
+
+
 class StepQueue:
     """The batches that an agent may train on. Create it while the learner has the global model.
 
-    The learner's parameters are always the global ones plus the changes of the steps in `taken`.
+    The learner's parameters are always the global ones plus the changes of the steps in `taken`
+    and `running`. No step is running while the agent carries out an order.
     """
 
     def __init__(self, queue_id: str, learner: ModelLearner) -> None:
@@ -54,8 +64,10 @@ class StepQueue:
         self.batches: deque[QueuedBatch] = deque()
         self.newest: QueuedLease | None = None  # Its scaling applies to all batches at once.
         self.taken: list[TakenStep] = []
+        self.running: deque[RunningStep] = deque()
         self.num_probed = 0  # the steps in `taken` whose exchange may overlap with one more
-        self.unreported: list[TakenStep] = []  # of the current lease
+        self.unreported: list[TakenStep] = []
+        self.is_within_lease = False
         self.has_unfinished_step = False  # It stays set if a step raises an error.
         self.num_finished = 0  # leases
         self.failure = ""  # why its values are not finite
@@ -75,8 +87,8 @@ class StepQueue:
         if self.failure or not self.batches or self.newest is None:
             return False
         # The coordinator ends the round only if it has heard of all these steps.
-        has_steps = len(self.taken) > self.num_probed and not self.unreported
-        return not (self.newest.waits and has_steps)
+        has_steps = len(self.taken) + len(self.running) > self.num_probed
+        return not (self.newest.waits and has_steps and not self.is_within_lease)
 
     def add(self, lease: QueuedLease) -> None:
         """Append a lease if it is the next one of this queue, and read its samples ahead."""
@@ -100,9 +112,15 @@ class StepQueue:
         )
 
     def finish_lease(self) -> QueueProgress:
-        """Count the current lease as finished, and return the message that reports it."""
+        """Count the current lease as finished, and return the message that reports it.
+
+        Its last step may still be running, because the coordinator plans with the steps that the
+        agent has begun. The loss and the time of that step then enter the next message.
+        """
         steps, self.unreported = self.unreported, []
         self.num_finished += 1
+        if not steps:
+            return self.progress()
         num_samples = sum(step.num_samples for step in steps)
         return QueueProgress(
             queue=self.id,

@@ -79,9 +79,11 @@ class TimedUpdate:
     @property
     def size(self) -> float:
         """The largest value of the encoded update."""
+        return self._vectors.run_beside_steps(self._largest_size) if self._sizes else 0.0
+
+    def _largest_size(self) -> float:
         # A round that has run out of memory has continued on the CPU.
-        sizes = [each.to(self._sizes[-1].device) for each in self._sizes]
-        return float(torch.stack(sizes).max()) if sizes else 0.0
+        return float(torch.stack([each.to(self._sizes[-1].device) for each in self._sizes]).max())
 
     @property
     def correction_N(self) -> Tensor:
@@ -170,7 +172,7 @@ class _SlabUpdate(TimedUpdate):
         limit = CPU_SLAB if self._vectors.device == CPU else GPU_SLAB
         width = max(1, limit // depth // self._row_values) * self._row_values
         for start in range(0, size, width):
-            self._vectors.run(partial(compute, slice(start, min(start + width, size))))
+            self._vectors.run_beside_steps(partial(compute, slice(start, min(start + width, size))))
 
     def _take_outer_step(self, get_agreed: Callable[[slice], Tensor]) -> None:
         outer = self._outer
@@ -196,6 +198,7 @@ class _SlabUpdate(TimedUpdate):
             self.products = products
 
         self._for_slabs(step, self._layout.size)
+        self.products = self._vectors.run_beside_steps(self.products.cpu)
         if outer.momentum:
             self._next_memory = (*self._next_memory[:-1], self._next_momentum_N)
             self._spare["momentum"] = momentum_N
@@ -255,7 +258,8 @@ class QuantisedUpdate(_SlabUpdate):
             self._next_error_P = self._take("error", self._part.stop - start)
             *earlier, error_N, momentum_N = self._memory
             if error_N is None:
-                error_N = self._vectors.take("", size, self._global_N.dtype).zero_()
+                error_N = self._vectors.take("", size, self._global_N.dtype)
+                self._vectors.run(error_N.zero_)
             self._error_N: Tensor = error_N  # of the second encoding, as in `reduce_in_parts`
             self._next_memory = self._memory = (*earlier, error_N, momentum_N)
 
@@ -298,7 +302,7 @@ class QuantisedUpdate(_SlabUpdate):
 
     def commit(self, member: GroupMember, keeps_steps: bool) -> None:
         if self.is_averaged and self._has_parts:
-            self._error_N[self._part] = self._next_error_P
+            self._vectors.run(lambda: self._error_N[self._part].copy_(self._next_error_P))
         super().commit(member, keeps_steps)
 
     def _mean_of_parts(self, rows_MRY: Tensor, shares_M: Tensor, where: slice) -> Tensor:

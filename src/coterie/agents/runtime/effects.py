@@ -103,6 +103,7 @@ class Compute(WorkerEffect):
 
     run: Callable[[], Any]
     batch_sizes: tuple[int, ...]
+    awaits_device: bool = True  # False if the device's work is timed with events
 
 
 @dataclass(frozen=True)

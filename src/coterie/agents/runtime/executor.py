@@ -235,10 +235,10 @@ class AgentEffectExecutor:
                 return lambda: self._client.inbox.has_message(kind)
             case effects.ComputeMetrics(run, _):
                 return self._compute(run, is_limited=False)
-            case effects.Compute(run, _):
+            case effects.Compute(run, _, awaits_device):
                 is_exchanging = any(each.ended_s is None for each in self._collectives)
                 with self._delay.measuring() if is_exchanging else nullcontext():
-                    return self._compute(run)
+                    return self._compute(run, awaits_device=awaits_device)
             case effects.AwaitUserLoop(run):
                 return run()
             case effects.ShareValue(key, value, when):
@@ -312,12 +312,15 @@ class AgentEffectExecutor:
         run: Callable[[], Any],
         waited_s: Callable[[], float] = lambda: 0.0,
         is_limited: bool = True,  # whether the coordinator may find this agent stuck
+        awaits_device: bool = True,
     ) -> Any:
+        # The device of a throttled agent has to be idle while the agent rests.
+        clock = device_time_s if awaits_device or self._rest_s(1.0) else time.perf_counter
         began_s = time.perf_counter()
         self._client.computing_since_s = time.monotonic() if is_limited else None
         try:
             value = run()
-            computed_s = device_time_s() - began_s - waited_s()
+            computed_s = clock() - began_s - waited_s()
         finally:
             self._client.computing_since_s = None
         rest_s = self._rest_s(computed_s)

@@ -2,15 +2,17 @@
 
 Each copy goes through a new pinned buffer, which nothing else can change, and which PyTorch does
 not reuse before the copy has ended. Copies run on the current stream, so they are ordered with the
-kernels that produce and use their values. Devices other than CUDA's get blocking copies.
+kernels that produce and use their values. Large inputs have a stream of their own, on which they
+arrive during the previous step. Devices other than CUDA's get blocking copies.
 """
 
 from __future__ import annotations
 
+import functools
 import math
 import weakref
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -23,6 +25,7 @@ from coterie.machine.dependencies.torch_import import LARGE_BLOCK_BYTES
 
 # PyTorch keeps pinned memory for reuse, and a wait costs little next to a copy of this size.
 MAX_PINNED_BYTES = 64 << 20
+MIN_OVERLAPPED_BYTES = 256 << 10  # A smaller copy takes no longer than changing streams.
 MIN_REUSED_BYTES = 4 << 20
 MAX_SPARE_BUFFERS = 4
 
@@ -79,6 +82,32 @@ def to_device(tensor: Tensor, device: str | torch.device) -> Tensor:
     return staged.to(device, non_blocking=True)
 
 
+def input_to_device(tensor: Tensor, device: str | torch.device) -> Tensor:
+    """Act like `to_device`, but let the copy overlap with the kernels that are already queued."""
+    device = torch.device(device)
+    return _beside_kernels(tensor, device, lambda: to_device(tensor, device))
+
+
+def _beside_kernels(tensor: Tensor, device: torch.device, copy: Callable[[], Tensor]) -> Tensor:
+    """Copy a large tensor on the stream of inputs, and make only later kernels wait for it."""
+    is_plain = type(tensor) is Tensor and tensor.layout == torch.strided and not tensor.is_nested
+    is_upload = device.type == "cuda" and tensor.is_cpu and not tensor.requires_grad
+    if not (is_upload and is_plain) or tensor.is_quantized or tensor.nbytes < MIN_OVERLAPPED_BYTES:
+        return copy()
+    of_kernels = torch.cuda.current_stream(device)
+    of_inputs = _input_stream(of_kernels.device)
+    with torch.cuda.stream(of_inputs):
+        moved = copy()
+    of_kernels.wait_stream(of_inputs)
+    moved.record_stream(of_kernels)
+    return moved
+
+
+@functools.cache
+def _input_stream(device: torch.device) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+
+
 def stack_for(device: torch.device, samples: Sequence[Tensor]) -> Tensor:
     """Stack tensors of bytes into memory that `hand_over` can copy from. Any thread may call this.
 
@@ -119,8 +148,8 @@ def _empty_bytes(shape: tuple[int, ...]) -> Tensor:
 def hand_over(tensor: Tensor, device: torch.device) -> Tensor:
     """Return a tensor on a device. The caller must not change the original afterwards."""
     if device.type == "cuda" and tensor.is_pinned():
-        return tensor.to(device, non_blocking=True)
-    return to_device(tensor, device)
+        return _beside_kernels(tensor, device, lambda: tensor.to(device, non_blocking=True))
+    return input_to_device(tensor, device)
 
 
 def copy_from_host(target: Tensor, values: Tensor) -> None:

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from coterie.errors import JobError
 from coterie.machine.compute.devices import Devices, UnusedGpu, find_devices, has_kernels
-from coterie.machine.compute.host_copies import to_device
+from coterie.machine.compute.host_copies import input_to_device
 from coterie.machine.compute.memory_limit import own_limit_bytes, peak_resident_bytes
 from coterie.machine.limits.resources import (
     DEVICE_VARIABLE,
@@ -160,7 +160,7 @@ def _warn_of_float64(device: str) -> None:
 def move_tensor(tensor: Tensor, device: str | torch.device) -> Tensor:
     """Move data to a device, and convert float64 to float32 if the device requires it."""
     must_narrow = tensor.dtype == torch.float64 and not has_float64(device)
-    return to_device(tensor.float() if must_narrow else tensor, device)
+    return input_to_device(tensor.float() if must_narrow else tensor, device)
 
 
 def free_bytes(device: str) -> int:
