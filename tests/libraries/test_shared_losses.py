@@ -97,6 +97,26 @@ def test_every_agent_has_the_plain_losses_and_buffers(script, accumulate, monkey
     assert_exact(train, may_cut=script is not with_trainer)
 
 
+def test_a_loss_may_use_what_get_batch_samples_has_seen_of_its_step():
+    class Trainer(transformers.Trainer):
+        def get_batch_samples(self, *args):
+            batches, num_items = super().get_batch_samples(*args)
+            self.step_total = sum(float(batch["x"].square().sum()) for batch in batches)
+            return batches, num_items
+
+        def compute_loss(self, model, inputs, num_items_in_batch=None):
+            share = float(inputs["x"].square().sum()) / self.step_total
+            return share * LOSSES["mse"](model(inputs["x"]), inputs["y"], 0)
+
+    def train(me):
+        model, rows = make_model(), [{"x": x, "y": y} for x, y in samples]
+        Trainer(model, arguments(3), train_dataset=rows).train()
+        return weights_of(model)
+
+    samples = TensorDataset(*make_samples(NUM_SAMPLES))
+    assert_exact(train, may_cut=False)
+
+
 @pytest.mark.parametrize("script", [with_trainer, with_accelerate])
 def test_buffers_that_training_changes_are_those_of_one_machine(script, monkeypatch):
     plain_model, samples = make_model, TensorDataset(*make_samples(NUM_SAMPLES))

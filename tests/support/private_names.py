@@ -39,7 +39,7 @@ CORE = [
     TORCH("module_hooks", errors="_global_forward_pre_hooks _global_forward_hooks"),
     TORCH("module_hooks", errors="_global_backward_pre_hooks _global_backward_hooks"),
     TORCH("script_hooks", errors="_backward_hooks _post_accumulate_grad_hooks"),
-    TORCH("autograd_nodes", errors="_saved_ _input_metadata _C _functions"),
+    TORCH("autograd_nodes", "_raw_saved_", errors="_saved_ _input_metadata _C _functions"),
     TORCH("fake_tensors", errors="_subclasses FakeTensorMode FakeCopyMode _tools MemTracker"),
     TORCH("optimizers", "_compile _use_grad"),
     TORCH("float16", "_op"),

@@ -7,10 +7,11 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from coterie.scripts.user_loop.api import SingleAgent
-from coterie.scripts.user_loop.losses.model_calls import ModelCalls
+from coterie.scripts.user_loop.losses.model_calls import ModelCalls, leaving_no_trace
 from tests.support import plain_loops as loops
 from tests.support.losses import LOSSES, make_model, make_samples, with_labels
 from tests.support.shared_losses import (
@@ -97,6 +98,23 @@ def test_a_model_that_relates_its_samples_gets_whole_batches_by_default():
 )
 def test_harmless_variants_are_cut(options):
     assert_exact(script(**options), may_cut=True)
+
+
+@pytest.mark.parametrize("name", ["cross-entropy", "padded", "sum"])
+def test_offloaded_activations_are_left_to_the_backward_pass(name):
+    def train(me):
+        with saved_tensors_hooks(lambda each: [each.detach()], list.pop):
+            return script(name, accumulate=3)(me)
+
+    assert_exact(train, may_cut=True)
+
+
+def test_a_trial_leaves_the_gradients_as_they_were():
+    model = nn.Linear(1, 1)
+    model.weight.grad = torch.ones(1, 1)
+    with leaving_no_trace(model):
+        model(torch.ones(1)).backward()
+    assert (model.weight.grad.item(), model.bias.grad) == (1.0, None)
 
 
 def test_dropout_does_not_refute_a_cut():

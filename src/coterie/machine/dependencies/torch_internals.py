@@ -180,7 +180,15 @@ def _is_user_hook(hook: Any) -> bool:
 
 
 def saved_by(node: Any, name: str, *default: Any) -> Any:
-    """Return a value that an autograd node saved for the backward pass, as `getattr` would."""
+    """Return a value that an autograd node saved for the backward pass, as `getattr` would.
+
+    The result is None for a tensor that a hook has packed, because hooks that offload activations
+    may return each tensor only once, and only in the backward pass.
+    """
+    raw = getattr(node, f"_raw_saved_{name}", None)
+    tensors = raw if isinstance(raw, tuple) else (raw,)
+    if any(getattr(each, "unpack_hook", None) is not None for each in tensors):
+        return None
     return _node_attribute(node, f"_saved_{name}", *default)
 
 

@@ -13,7 +13,12 @@ from torch.optim import Optimizer
 
 from coterie.errors import JobError
 from coterie.leases import count_steps
-from coterie.scripts.adapters.patching import Library, RealRanksNeeded, announce_batch_size
+from coterie.scripts.adapters.patching import (
+    Library,
+    RealRanksNeeded,
+    adapted_script,
+    announce_batch_size,
+)
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.script_batches import ScriptBatches
 from coterie.scripts.adapters.shared_steps import SharedSteps
@@ -26,6 +31,10 @@ ACCELERATE = Library("accelerate", (1, 10))
 NO_BATCH_ERROR = (
     "The script trains with a model or on batches other than the model and the training DataLoader "
     "that it passed to accelerator.prepare, which shared batches do not support."
+)
+DIRECT_STEP_ERROR = (
+    "The script bypasses or replaces the `step` method of the optimizer that Accelerate has "
+    "prepared, which shared batches do not support."
 )
 
 
@@ -61,6 +70,7 @@ class AcceleratedTraining(ABC):
         self.steps = SharedSteps(self.me, model, inner, batches, accumulate, step, settings)
         self.steps.awaits_variables = True
         self.has_begun = True
+        inner.register_step_pre_hook(self._refuse_direct_step)
         self.me.barriers = ScriptBarriers(
             epoch_steps=count_steps(self.steps.loop.num_positions, self.steps.loop.batch_size),
             obstacle="the script has loaded its own checkpoint" if step else batches.timed_obstacle,
@@ -68,6 +78,11 @@ class AcceleratedTraining(ABC):
         announce_batch_size(self.me, self.framework, batches.batch_size, accumulate)
         if self.accelerator.scaler is not None:  # an agent may step before its first backward pass
             self.accelerator.scaler.scale(torch.zeros((), device=self.accelerator.device))
+
+    def _refuse_direct_step(self, *_: object) -> None:
+        """Only the worker may step, because the script has just a part of the gradient."""
+        if self.steps.is_open and adapted_script() is not None:
+            raise RealRanksNeeded(DIRECT_STEP_ERROR)
 
     def backward(self, loss: Tensor, run: Callable[[Tensor], None]) -> None:
         """Handle `accelerator.backward`."""

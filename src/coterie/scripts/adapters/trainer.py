@@ -27,6 +27,7 @@ WHOLE_BATCH_TRL_TRAINERS = {
 }
 # A trainer of TRL overrides these methods only to generate or to regroup its samples.
 TRL_SAMPLING_METHODS = {"_prepare_inputs", "get_batch_samples", "get_train_dataloader"}
+_plain_methods: set[object] = set()  # as they were before a script could replace them
 
 
 def patch_arguments(module: ModuleType) -> None:
@@ -44,6 +45,7 @@ def patch(module: ModuleType) -> None:
     TRANSFORMERS.patch(module.Trainer, "is_local_process_zero", _is_main)
     TRANSFORMERS.patch(module, "CallbackHandler.call_event", _call_event)
     TRANSFORMERS.expect(module.Trainer, *REPLACED, "set_initial_training_values", "_prepare_inputs")
+    _plain_methods.update(filter(callable, vars(module.Trainer).values()))
 
 
 def _is_main(script: AdaptedScript, *_: object) -> bool:
@@ -79,7 +81,8 @@ def _needs_own_batches(kind: type) -> bool:
 
 def _train(script: AdaptedScript, train: Original, self: Any, *args: Any, **options: Any) -> Any:
     _check_trainer(self)
-    script.state(AcceleratorUse).training = loop = TrainerLoop(script.me, self)
+    has_plain_samples = getattr(self.get_batch_samples, "__func__", None) in _plain_methods
+    script.state(AcceleratorUse).training = loop = TrainerLoop(script.me, self, has_plain_samples)
     with loop.attached():
         output = train(self, *args, **options)
     if hasattr(output, "_replace") and "train_loss" in getattr(output, "metrics", ()):

@@ -72,7 +72,6 @@ class TrainerFigures:
         """Remove and return the means and the sums that this agent's batches have added."""
         metrics = self._trl_metrics
         means = {name: sum(each) / len(each) for name, each in metrics.items() if each}
-        means.pop(TRL_TOKENS, None)
         metrics.clear()
         sums = {name: value - self._before[name] for name, value in self.counters().items()}
         self.set_counters(self._before)
@@ -91,9 +90,9 @@ class TrainerFigures:
 
     def set_means(self, means: dict[str, float]) -> None:
         """Provide the metrics of all agents for the next log."""
-        if means:
-            metrics = {**means, TRL_TOKENS: self.counters().get("_total_train_tokens", 0)}
-            self._trl_metrics.update({name: [value] for name, value in metrics.items()})
+        if TRL_TOKENS in means:
+            means = {**means, TRL_TOKENS: self.counters().get("_total_train_tokens", 0)}
+        self._trl_metrics.update({name: [value] for name, value in means.items()})
 
 
 class TrainerLogs:

@@ -59,11 +59,13 @@ class TrainerLoop(AcceleratedTraining):
     framework = "transformers.Trainer"
     _logs: TrainerLogs  # once training has begun
 
-    def __init__(self, me: GroupAgent, trainer: Any) -> None:
+    def __init__(self, me: GroupAgent, trainer: Any, has_plain_samples: bool) -> None:
+        """`has_plain_samples` says that `get_batch_samples` is the method of transformers."""
         super().__init__(me, trainer.accelerator)
         self.trainer = trainer
         self._reporters = Reporters(trainer.callback_handler)
         self._count_targets = trainer.get_batch_samples
+        self._has_plain_samples = has_plain_samples
         self._iterator: object = None  # the Trainer's own, which is never advanced
         self._batches: list[Items] = []  # that were last added to the open step
         self._groups: list[list[Items]] = []  # all batches of the open step, as they were added
@@ -120,6 +122,8 @@ class TrainerLoop(AcceleratedTraining):
 
     def training_step(self, train: Original, model: Any, inputs: Any, num_items: Any) -> Any:
         """Train on a part, or return a loss of 0 if this agent has no samples of the batch."""
+        if not self._parts:
+            raise real_ranks_needed("shared/loop", "a batch is not from `get_batch_samples`")
         self.part = self._parts.popleft()
         if self.part.is_mirrored:
             train(model, self.part.data, num_items)
@@ -194,28 +198,45 @@ class TrainerLoop(AcceleratedTraining):
         self._batches = batches
         # Trainer logs the losses of all agents, so only running statistics need every batch.
         parts = self.steps.divide(self._batches, may_mirror=self.steps.has_batch_norm)
-        samples, num_items = self._with_targets([part for part in parts if part.own])
         share = self.steps.share
         has_problem = bool(self.steps.check.problem)
         keeps_whole = share is not None and share.keeps_whole
         if share and self._divides_by_targets is None and not (keeps_whole and has_problem):
             self._divides_by_targets = self._probe_loss()
         self.steps.gradient.defined_losses = self._summed if self._divides_by_targets else None
-        if keeps_whole:
-            if num_items is not None and len(samples) < len(parts):  # as on one machine
-                whole = [p if p.own else self.steps.part(p.batch, p.batch) for p in parts]
-                num_items = self._with_targets(whole)[1]
-        elif self._divides_by_targets:
+        # This follows the probe, because the trainer may remember the last batches that it saw.
+        samples, num_items = self._own_samples(parts, keeps_whole)
+        if self._divides_by_targets and not keeps_whole:
             self.steps.gradient.set_num_targets(0.0 if num_items is None else float(num_items))
             parts = parts if self.steps.gradient.weight else [Part(p.batch, ()) for p in parts]
         self._parts, own = deque(parts), iter(samples)
         nothing = {getattr(self.trainer.model, "main_input_name", "input_ids"): torch.empty(0)}
         return [next(own) if part.own else nothing for part in parts], num_items
 
-    def _with_targets(self, parts: list[Part]) -> Any:
+    def _own_samples(self, parts: list[Part], keeps_whole: bool) -> tuple[list[Any], Any]:
+        """Return the inputs of this agent's parts, and the count that their losses receive.
+
+        Whole micro-batches must have the losses of one machine. The trainer therefore sees all of
+        them, unless it is known to derive nothing from them.
+        """
+        if not keeps_whole or self._has_plain_samples:
+            own = [part for part in parts if part.own]
+            samples, num_items = self._with_targets(own)
+            if not keeps_whole or num_items is None or len(own) == len(parts):
+                return samples, num_items
+        whole = [part if part.own else self.steps.part(part.batch, part.batch) for part in parts]
+        samples, num_items = self._with_targets(whole)
+        return [each for each, part in zip(samples, parts, strict=True) if part.own], num_items
+
+    def _with_targets(self, parts: list[Part]) -> tuple[list[Any], Any]:
+        if not parts:
+            return [], None
         device = self.trainer.args.device
-        samples = (to_device(copy.copy(part.data), device) for part in parts)
-        return self._count_targets(samples, len(parts), device)
+        given = (to_device(copy.copy(part.data), device) for part in parts)
+        samples, num_items = self._count_targets(given, len(parts), device)
+        if len(samples) != len(parts):
+            raise real_ranks_needed("shared/loop", "`get_batch_samples` regroups the batches")
+        return samples, num_items
 
     def _probe_loss(self) -> bool | None:
         """Return whether the loss is divided by `num_items_in_batch`, or None if no sample tells.

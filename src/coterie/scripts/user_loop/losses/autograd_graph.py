@@ -61,7 +61,7 @@ def is_scaling(node: Node) -> bool:
 
 
 def constant_of(node: Node) -> Any:
-    """Return the number or tensor by which a node scales its input."""
+    """Return the number or tensor by which a node scales its input, or None if it is offloaded."""
     return saved_by(node, "self" if operands(node)[0] is None else "other")
 
 
@@ -97,11 +97,15 @@ class StandardLoss:
 
     @classmethod
     def of(cls, loss: Tensor) -> StandardLoss | None:
-        """Return the standard loss that a loss is a multiple of, if there is one."""
+        """Return the standard loss that a loss is a multiple of, if it has a readable one."""
         chain = walk(loss.grad_fn, lambda node: is_scaling(node) or kind(node) == "ToCopy")
         *above, node = [*chain] or [None]
         is_reduced = kind(node) in STANDARD_LOSSES and saved_by(node, "reduction", None)
-        return cls(node, above) if is_reduced else None
+        if not is_reduced or saved_by(node, "target") is None:
+            return None
+        if any(is_scaling(each) and constant_of(each) is None for each in above):
+            return None
+        return cls(node, above)
 
     @property
     def is_sum(self) -> bool:

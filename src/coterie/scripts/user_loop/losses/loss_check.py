@@ -394,7 +394,9 @@ class LossCheck:
 
 def _keeps_rows(node: Node) -> bool:
     if graph.kind(node) == "LogSoftmax":
-        return saved_by(node, "dim") in (1, -1, 2**64 - 1) and saved_by(node, "result").dim() > 1
+        result = saved_by(node, "result")
+        has_rows = result is not None and result.dim() > 1
+        return has_rows and saved_by(node, "dim") in (1, -1, 2**64 - 1)
     return graph.kind(node) in _KEEPING_ROWS
 
 

@@ -191,7 +191,10 @@ class SavedWeights:
 
 @contextmanager
 def leaving_no_trace(model: nn.Module) -> Iterator[SavedWeights]:
-    """Undo what forward passes do to weights, attributes, the script's values and generators."""
+    """Undo what forward passes do to weights, attributes, the script's values and generators.
+
+    Gradients are set aside too, because a fused loss may add to them in its forward pass.
+    """
     outer = OuterValues(model)
     attributes = [(module, dict(vars(module))) for module in model.modules()]
     buffers = [(m, *named) for m in model.modules() for named in m.named_buffers(recurse=False)]
@@ -199,6 +202,9 @@ def leaving_no_trace(model: nn.Module) -> Iterator[SavedWeights]:
         setattr(module, name, buffer.clone())
     with ignoring_reads():
         weights = SavedWeights(model)
+        gradients = [(p, p.grad) for p in model.parameters() if p.requires_grad and p.is_leaf]
+        for parameter, _ in gradients:
+            parameter.grad = None
         try:
             with fork_random_state(), torch.enable_grad():
                 yield weights
@@ -209,3 +215,5 @@ def leaving_no_trace(model: nn.Module) -> Iterator[SavedWeights]:
                 vars(module).update(saved)
             outer.restore()
             weights.restore()
+            for parameter, gradient in gradients:
+                parameter.grad = gradient

@@ -97,8 +97,9 @@ class SummedLosses:
         if self._reduction in ("mean", "sum") or self._divides_by_count is False:
             return None
         *above, node = [*walk(loss.grad_fn, is_scaling)] or [None]
-        found = [float(constant_of(each)) for each in above if kind(each) == "Div"]
-        divisor = found[0] if len(found) == 1 and sums_values(node) else None
+        found = [constant_of(each) for each in above if kind(each) == "Div"]
+        is_known = len(found) == 1 and found[0] is not None and sums_values(node)
+        divisor = float(found[0]) if is_known else None
         if self._divides_by_count is None:
             others = {None, num_samples, *self._sizes.constants}
             self._divides_by_count = divisor == num_step_samples or divisor not in others
@@ -138,7 +139,9 @@ class SummedLosses:
         # torch's own loss functions use the variant 1 for constants, such as label smoothing.
         if LOSS_SCALING in node.metadata or type(node).__name__ == "MulBackward1":
             return False
-        values = torch.as_tensor(constant_of(node)).detach().float().abs()
+        if (constant := constant_of(node)) is None:  # It is a tensor, and so probably a count.
+            return kind(node) == "Div"
+        values = torch.as_tensor(constant).detach().float().abs()
         if values.numel() != 1 and kind(node) == "Mul":  # weights that add up to one
             return abs(float(values.sum()) - 1) < 1e-3 and float(values.max()) < 1
         if values.numel() != 1:  # a count for each column
