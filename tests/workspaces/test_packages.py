@@ -69,6 +69,13 @@ def test_each_way_to_name_a_package_counts(user, name, text):
     assert found.required == {"py-plum": "1.0"}
 
 
+def test_the_packages_that_a_trainer_s_arguments_import_are_required(user):
+    for name in ("liger_kernel", "bitsandbytes", "other"):
+        user.install(name)
+    found = user.find({"a.py": "arguments(use_liger_kernel=True, optim='adamw_8bit')"})
+    assert found.required == {"bitsandbytes": "1.0", "liger-kernel": "1.0"}
+
+
 def test_companions_plugins_extras_and_private_dependencies_are_required(user, tmp_path):
     user.install("trl", requires=["transformers", "ours", "a; extra == 'x'", "b; extra == 'y'"])
     user.install("ours", source=tmp_path / "ours.whl")

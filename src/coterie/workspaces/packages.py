@@ -39,7 +39,10 @@ COMPANIONS = {
     "transformers": "accelerate peft pillow protobuf sentencepiece tensorboard tiktoken",
 }
 # A job that contains one of these words makes a library import the package.
-KEYWORDS = {"BitsAndBytes": "bitsandbytes"} | {n: n for n in ("mlflow", "tensorboard", "wandb")}
+KEYWORDS = {
+    **dict.fromkeys(("BitsAndBytes", "_8bit", "paged_"), "bitsandbytes"),
+    **{name: name for name in ("liger_kernel", "mlflow", "tensorboard", "wandb")},
+}
 CONFIGURATIONS = (".yaml", ".yml", ".json", ".toml", ".gin", ".cfg", ".ini")
 
 _NAME = r"^[a-z0-9]+(-[a-z0-9]+)*$"
