@@ -92,3 +92,12 @@ def test_a_package_without_wheels_names_the_python_that_has_them(monkeypatch, ve
     monkeypatch.setattr(installed, "sys", SimpleNamespace(version_info=version))
     assert remedy in installed.install_advice("keras")
     assert "pip install" in installed.install_advice("sklearn")
+
+
+def test_a_model_library_below_its_bound_is_refused(monkeypatch):
+    monkeypatch.setattr(installed, "_is_installed", lambda _: True)
+    monkeypatch.setattr(installed.importlib.metadata, "version", lambda _: "5.17.0")
+    with pytest.raises(JobError, match=r"5\.17\.0, but a job needs transformers>=.* separate env"):
+        installed.require_package("transformers", "a job")
+    monkeypatch.setattr(installed.importlib.metadata, "version", lambda _: "5.99.0.dev0")
+    installed.require_package("transformers", "a job")

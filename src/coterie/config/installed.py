@@ -62,11 +62,14 @@ EXTRAS: dict[str, tuple[str, str]] = {
     "sklearn": ("scikit-learn", "demo"),
     "starlette": ("starlette", "dashboard"),
     "transformers": ("transformers", "llm"),
+    "trl": ("trl", "libraries"),
     "uvicorn": ("uvicorn", "serve"),
     **{name: (name, "track") for name in TRACKERS},
 }
 INDEPENDENT_EXTRAS = ("libraries", "tasks", "track")  # Each of their packages works alone.
 NEED_PYTHON_3_14 = ("dp_accounting", "keras", "onnxruntime", "ray")  # as in pyproject.toml
+# Coterie can be installed without their extra, beside a library that holds them at older versions.
+BOUNDED_PACKAGES = ("peft", "transformers")
 REPLICA_PACKAGES = ("orjson", "prometheus_client")
 HUB_MODEL_EXTRAS = ("transformers", "av", "gguf", "jsonschema", "llguidance", "llvmlite")
 
@@ -94,15 +97,30 @@ def installed_trackers(given: object) -> list[str]:
 
 
 def require_package(package: str, user: str, extra: str = "", remedy: str = "") -> None:
-    """Raise JobError if a package is not installed. `user` names what needs it.
+    """Raise JobError if a package is not installed, or is too old. `user` names what needs it.
 
     `extra` is the extra whose packages to recommend, if several of them include this package.
     """
     if _is_installed(package):
+        if package in BOUNDED_PACKAGES:
+            _require_supported_version(package, user)
         return
     name, _ = EXTRAS.get(package, (package, ""))
     remedy = remedy or install_remedy(package, extra)
     raise JobError(f"The package {name} is not installed, but {user} needs it. {remedy}")
+
+
+def _require_supported_version(package: str, user: str) -> None:
+    name, extra = EXTRAS[package]
+    with suppress(importlib.metadata.PackageNotFoundError):
+        version = importlib.metadata.version(name)
+        for each in requirements_of(extra):
+            if each.name == name and not each.specifier.contains(version, prereleases=True):
+                raise JobError(
+                    f"The package {name} has the version {version}, but {user} needs {each}. If "
+                    "another library needs that version, use a separate environment with the extra "
+                    f"`{extra}`. Otherwise, upgrade it with: {install_command(package)}"
+                )
 
 
 def needs_other_python(package: str) -> bool:
