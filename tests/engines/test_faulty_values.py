@@ -284,13 +284,13 @@ def test_an_agent_with_the_wrong_sign_is_stopped(monkeypatch, names, first_step,
 @pytest.mark.parametrize("strategy", ["all-reduce", SHORTEST])
 def test_no_agent_is_blamed_for_gradients_that_all_of_them_reverse(monkeypatch, strategy):
     """Adversarial training does that on purpose."""
-    backward = ModelLearner._backward
+    partial_losses = ModelLearner._partial_losses
 
-    def reverse(learner, loss):
-        sign = -1 if 62 <= learner.num_steps < 74 else 1
-        return backward(learner, loss, scale=sign)
+    def reverse(learner, batch):
+        (loss,) = partial_losses(learner, batch)
+        return [2 * loss.detach() - loss if 62 <= learner.num_steps < 74 else loss]
 
-    monkeypatch.setattr(ModelLearner, "_backward", reverse)
+    monkeypatch.setattr(ModelLearner, "_partial_losses", reverse)
     _, events = train(strategy, "adam")
     assert not [each for each in events if "wrong sign" in each.get("reason", "")]
 

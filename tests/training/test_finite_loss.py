@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from coterie.errors import NonFiniteError
-from coterie.training.learner import finite_value
+from coterie.training.backward_passes import finite_value
 
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf])

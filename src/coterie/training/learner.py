@@ -19,7 +19,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from coterie.errors import NonFiniteError
 from coterie.machine.compute.less_memory import with_less_memory
 from coterie.machine.compute.memory_limit import own_limit_bytes
 from coterie.machine.compute.precision import FLOAT16_REMEDY, slow_dtype
@@ -60,6 +59,7 @@ from coterie.tasks.learning_check import check_learning
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.type_checks import is_language_model, is_reinforcement, is_table
 from coterie.tasks.unstored_weights import check_resumed, summarize_unstored
+from coterie.training.backward_passes import BackwardPasses, finite_value
 from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
@@ -709,10 +709,8 @@ class ModelLearner:
             losses = self.batch_parts.partial_losses(batch)
         else:
             losses = iter([self.keras_parts.total_loss(self.task.loss(self.model, batch))])
-        return sum(map(self._value_of, losses))
-
-    def _value_of(self, loss: Tensor) -> Loss:
-        return float(loss.detach()) if self._started is None else loss.detach().float()
+        values = map(Tensor.detach, losses)
+        return sum(map(float, values)) if self._started is None else sum(map(Tensor.float, values))
 
     def _use_less_memory(self, batch: Batch, restore_draws: Callable[[], None] | None) -> bool:
         """Discard a pass that ran out of memory, and return whether another one may fit."""
@@ -747,30 +745,11 @@ class ModelLearner:
 
     def _propagate(self, compute_losses: Callable[[], Iterable[Tensor]]) -> Loss:
         """Return the sum of some losses, and leave its gradient in parameters that had none."""
+        passes = BackwardPasses(compute_losses, self.num_steps + 1, self._started)
         if not self._scales_loss:
-            return sum(map(self._backward, compute_losses()))
-
-        def backward(scale: float) -> Loss:
-            return sum(map(functools.partial(self._backward, scale=scale), compute_losses()))
-
-        parameters = self.trained.parameters
-        started = self._started
-        if started is not None and self._loss_scale.is_settled and can_skip_steps(self.optimizer):
-            return self._loss_scale.backward_without_wait(parameters, backward, started)
-        self._started = None  # No scale can repair a loss that is not finite, so it is read first.
-        try:
-            return self._loss_scale.backward(parameters, backward)
-        finally:
-            self._started = started
-
-    def _backward(self, loss: Tensor, scale: float = 1.0) -> Loss:
-        value = self._value_of(loss)
-        if isinstance(value, float):
-            finite_value(value, self.num_steps + 1)
-        if scale != 1:
-            loss = loss * scale
-        loss.backward()  # type: ignore[no-untyped-call]
-        return value
+            return passes.run()
+        can_skip = can_skip_steps(self.optimizer)
+        return passes.run_scaled(self._loss_scale, self.trained.parameters, can_skip)
 
     def count_step(self) -> None:
         """Count an optimizer step, and advance a per-step scheduler."""
@@ -965,20 +944,3 @@ class _ScratchLearner(ModelLearner):
 
     def backward(self, indices: Sequence[int]) -> float:
         return self._frozen.run(functools.partial(super().backward, indices))
-
-
-def finite_value(loss: Loss, step: int, remedy: str = "") -> float:
-    """Return a loss as a float, or raise NonFiniteError if it is NaN or infinite.
-
-    >>> import torch
-    >>> finite_value(torch.tensor(torch.inf), 7)
-    Traceback (most recent call last):
-    coterie.errors.NonFiniteError: The loss is inf at step 7. Lower the learning rate, ...
-    """
-    value = float(loss.detach() if isinstance(loss, Tensor) else loss)
-    if not math.isfinite(value):
-        raise NonFiniteError(
-            f"The loss is {value} at step {step}. Lower the learning rate, or check the data for "
-            f"invalid samples. {remedy}".rstrip()
-        )
-    return value

@@ -35,7 +35,8 @@ from coterie.knowledge.student import AuxiliaryLoss, StudentBatch
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.datasets.samples import to_device
-from coterie.training.learner import LearnerSetup, ModelLearner, finite_value
+from coterie.training.backward_passes import finite_value
+from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.remarks import Remarks
 from coterie.training.sample_order import SampleOrder
