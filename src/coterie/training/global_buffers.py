@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from coterie.machine.compute.host_copies import all_to_host, copy_from_host
+from coterie.machine.compute.host_copies import all_from_host, all_to_host, copy_from_host
 from coterie.training.checksums import checksums_by_key
 from coterie.training.learned_buffers import current_buffer
 from coterie.training.outliers import buffer_change
@@ -60,6 +60,7 @@ class GlobalBuffers:
 
     def commit(self, agreed: Mapping[int, Tensor], sent: Mapping[int, Tensor]) -> None:
         """Adopt a round's buffers, and keep the model's changes since it copied `sent`."""
+        pairs = []
         for index, now in self._copy(list(agreed)).items():
             before = sent.get(index, self.values[index])
             merged = self.values[index] = agreed[index]
@@ -72,7 +73,8 @@ class GlobalBuffers:
                 merged = torch.where(lowest >= 0, torch.maximum(merged, lowest), merged)
             elif not now.equal(before):
                 merged = now
-            copy_from_host(self._tensor(index), merged)
+            pairs.append((self._tensor(index), merged))
+        all_from_host(pairs)
 
     def load(self) -> dict[int, Tensor]:
         """Give the model the global buffers, and return the values that they have replaced."""

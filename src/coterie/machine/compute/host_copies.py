@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from coterie.machine.dependencies.torch_import import LARGE_BLOCK_BYTES
+from coterie.machine.dependencies.torch_internals import foreach_copy_
 
 # PyTorch keeps pinned memory for reuse, and a wait costs little next to a copy of this size.
 MAX_PINNED_BYTES = 64 << 20
@@ -156,6 +157,26 @@ def copy_from_host(target: Tensor, values: Tensor) -> None:
     """Copy values from main memory into a tensor. The caller may change them at once."""
     staged = _staged(values, target.device)
     target.detach().copy_(values if staged is None else staged, non_blocking=staged is not None)
+
+
+def all_from_host(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+    """Copy many small tensors into their targets, with one transfer for each device and dtype.
+
+    >>> all_from_host([(target := torch.zeros(2), torch.ones(2))])
+    >>> target
+    tensor([1., 1.])
+    """
+    groups = defaultdict[object, list[tuple[Tensor, Tensor]]](list)
+    for target, values in pairs:
+        if target.is_cuda:
+            groups[target.device, values.dtype].append((target.detach(), values))
+        else:
+            copy_from_host(target, values)
+    for group in groups.values():
+        targets, sources = zip(*group, strict=True)
+        joined = to_device(torch.cat([each.reshape(-1) for each in sources]), targets[0].device)
+        parts = zip(torch.split(joined, [each.numel() for each in sources]), targets, strict=True)
+        foreach_copy_(targets, [part.view(target.shape) for part, target in parts])
 
 
 def _staged(tensor: Tensor, device: torch.device) -> Tensor | None:
