@@ -48,8 +48,8 @@ def trained(request, tmp_path_factory):
         vocabulary = {word: number for number, word in enumerate(WORDS)}
         transformers.BertTokenizer(vocab=vocabulary).save_pretrained("bert")
         sizes = {"hidden_size": 12, "intermediate_size": 8, "num_hidden_layers": 1}
-        config = transformers.BertConfig(vocab_size=len(WORDS), **sizes)
-        transformers.BertModel(config).save_pretrained("bert")
+        config = transformers.ElectraConfig(vocab_size=len(WORDS), **sizes)  # It is not packed.
+        transformers.ElectraModel(config).save_pretrained("bert")
         texts = [text(n, 5 + n % 4 if n % 40 else LONG_WORDS) for n in range(NUM_ROWS)]
         rows = (f"{each},{'ab'[n % 2]}\n" for n, each in enumerate(texts))
         Path("reviews.csv").write_text("".join(["text,label\n", *rows]))
@@ -67,7 +67,8 @@ def passes(monkeypatch):
     found, embedding = [], torch.nn.functional.embedding
 
     def watched(ids, weight, *arguments, **options):
-        if len(weight) == len(WORDS) and ids.is_cuda:
+        is_new = not (found and found[-1] is ids)  # A function mode calls this again.
+        if len(weight) == len(WORDS) and ids.is_cuda and is_new:
             found.append(ids)
         return embedding(ids, weight, *arguments, **options)
 

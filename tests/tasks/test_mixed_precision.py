@@ -13,6 +13,7 @@ from coterie.tasks.building.table_task import Rescaled
 from coterie.tasks.mixed_precision import widened
 from coterie.training.job_setup import setup_for_task, setup_from_job
 from coterie.training.learner import ModelLearner
+from coterie.training.remarks import Remarks
 from tests.config.test_kind_answers import TASKS
 from tests.support.refusals import refusal
 
@@ -90,6 +91,13 @@ def test_a_pipeline_refuses_16_bits(root):
     )
     with pytest.raises(JobError, match=refusal("pipeline/precision")):
         _ = learner.criterion
+
+
+@pytest.mark.parametrize(("precision", "num_warnings"), [("auto", 0), ("bfloat16", 1)])
+def test_a_slow_precision_is_reported(root, monkeypatch, precision, num_warnings):
+    monkeypatch.setattr("coterie.machine.compute.precision.relative_time", lambda *_: 20.0)
+    learner = ModelLearner(setup_from_job(job_of(OWN | {"precision": precision}, root=root), "cpu"))
+    assert sum("more slowly" in each for each in Remarks(learner).new_remarks()) == num_warnings
 
 
 def test_a_large_mean_does_not_round_a_regression():

@@ -28,6 +28,7 @@ from coterie.data.samples.pixel_range import FULL_RANGE, require_contrast
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.machine.compute.host_copies import hand_over, stack_for, to_device
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.runs.log.event_text import join_some
 from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY
 from coterie.tasks.datasets.columns import BatchedDataset
@@ -160,6 +161,16 @@ class ImagesTask(Supervised):
 
     reads_images = True
     summary: Mapping[str, Any]  # what was found while the folders were read
+
+    def _evaluate_batch(self, model: nn.Module, data: Any) -> tuple[Tensor, Any, Any]:
+        device = device_of(model)
+        # Tensor cores convolve with channels last. Every later activation follows the images, so
+        # the weights can keep the layout of flat vectors and checkpoints.
+        if self.auto_dtypes and device.type == "cuda" and self.pass_dtype(model) != torch.float32:
+            images_BCHW, labels_B = data
+            images_BCHW = to_device(images_BCHW, device)
+            data = images_BCHW.contiguous(memory_format=torch.channels_last), labels_B
+        return super()._evaluate_batch(model, data)
 
     def check_learning(self, model: nn.Module) -> list[str]:
         """Refuse images that would lose their contrast, and say which ones stay together."""

@@ -12,10 +12,13 @@ from copy import copy
 from typing import Any
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
-from coterie.machine.compute.precision import DTYPES, tuned_dtype
+from coterie.machine.compute.precision import DTYPES, is_slow, tuned_dtype
 from coterie.machine.compute.torch_device import avoid_cudnn_attention, best_device
+from coterie.machine.dependencies.torch_internals import write_count
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.keras import keep_mask
 
@@ -56,7 +59,9 @@ class MixedPrecision:
         """Run a model's pass in the task's precision, and return its outputs in float32."""
         if (dtype := self.pass_dtype(model)) == torch.float32:
             return forward()
-        with autocast(device_of(model), dtype):
+        # A user's model may be compiled or may recompute its layers, which a mode would disturb.
+        casts = SharedCasts(dtype) if self.auto_dtypes else nullcontext()
+        with autocast(device_of(model), dtype), casts:
             outputs = forward()
         return widened(outputs)
 
@@ -66,6 +71,16 @@ def asks_for_16_bits(task: object) -> bool:
     return isinstance(task, MixedPrecision) and DTYPES.get(task.precision) in HALF_DTYPES
 
 
+def slow_precision_warning(task: Any, model: nn.Module) -> str:
+    """Return a warning if a task demands a type that is slow on its model's device, or ""."""
+    if not (asks_for_16_bits(task) and is_slow(device_of(model), task.dtype)):
+        return ""
+    return (
+        f"`task.precision` is {task.precision}, in which this device trains many times more slowly "
+        "than in float32. Set it to `auto`."
+    )
+
+
 def autocast(device: torch.device, dtype: torch.dtype) -> AbstractContextManager[object]:
     """Compute in a type, which changes nothing for float32."""
     if dtype == torch.float32 or device.type == "meta":
@@ -73,6 +88,46 @@ def autocast(device: torch.device, dtype: torch.dtype) -> AbstractContextManager
     avoid_cudnn_attention()
     # A cached weight has no gradient if the model first used it under `no_grad`.
     return torch.autocast(device.type, dtype, cache_enabled=False)
+
+
+class SharedCasts(TorchFunctionMode):
+    """Converts the input of consecutive linear layers once, where autocast would do so for each.
+
+    The queries, keys and values of attention then also keep one copy for the backward pass.
+    """
+
+    def __init__(self, dtype: torch.dtype) -> None:
+        super().__init__()
+        self._dtype = dtype
+        self._last: tuple[Tensor, int, Tensor] | None = None  # an input, its writes and its copy
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is F.linear and args and self._is_converted(args[0]):
+            args = (self._converted(args[0]), *args[1:])
+        return func(*args, **(kwargs or {}))
+
+    def _is_converted(self, inputs: Tensor) -> bool:
+        # A model may switch autocast or gradients off for some of its layers.
+        is_mixed = torch.is_autocast_enabled(inputs.device.type) and torch.is_grad_enabled()
+        return is_mixed and inputs.dtype == torch.float32
+
+    def _converted(self, inputs: Tensor) -> Tensor:
+        last = self._last
+        if last is None or last[0] is not inputs or last[1] != write_count(inputs):
+            last = self._last = inputs, write_count(inputs), inputs.to(self._dtype)
+        return last[2]
+
+
+def attention_bias(is_attended: Tensor) -> Tensor:
+    """Convert a mask to what attention adds to its scores, in the type that it computes in.
+
+    >>> attention_bias(torch.tensor([True, False])).sign()
+    tensor([ 0., -1.])
+    """
+    kind = is_attended.device.type
+    dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else torch.float32
+    bias = torch.full_like(is_attended, torch.finfo(dtype).min, dtype=dtype)
+    return bias.masked_fill_(is_attended, 0)
 
 
 def widened(outputs: Any) -> Any:

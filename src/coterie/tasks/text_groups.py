@@ -1,6 +1,7 @@
 """Runs an encoder on groups of texts of similar length, so that it computes little padding.
 
-A GPU gets all texts in one group, padded to the longest, because a pass costs it much more time.
+A GPU gets all texts in one group, because a pass costs it much more time. They are packed for the
+training of a known model, and otherwise padded to the longest.
 
 Shape suffixes: B is the number of texts, T of tokens, and E the width of an embedding.
 """
@@ -8,7 +9,7 @@ Shape suffixes: B is the number of texts, T of tokens, and E the width of an emb
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,7 @@ from torch import Tensor, nn
 
 from coterie.machine.compute.host_copies import to_device
 from coterie.machine.dependencies.torch_modules import device_of
+from coterie.tasks.text_packing import can_pack, packing
 
 ROWS_AT_ONCE = 4096  # Counting the tokens of a whole table must not copy it.
 PASS_TOKENS = 48  # On a CPU, one more pass over the weights costs about as much as these tokens.
@@ -88,9 +90,13 @@ def encode_texts(
     device = device_of(encoder)
     if _is_traced(tokens_BT) or not len(tokens_BT):
         return pool(encoder, tokens_BT if tokens_BT.device == device else tokens_BT.to(device))
-    lengths = text_lengths(tokens_BT.cpu())
+    lengths = text_lengths(on_host_BT := tokens_BT.cpu())
     if device.type != "cpu":
-        return pool(encoder, to_device(tokens_BT[:, : max(lengths)].contiguous(), device))
+        # A text without tokens attends to its padding. Hooks would disturb a server's threads.
+        has_tokens = int((on_host_BT >= 0).sum()) == sum(lengths)
+        is_packed = has_tokens and encoder.training and can_pack(encoder.config)
+        with packing(encoder, lengths) if is_packed else nullcontext():
+            return pool(encoder, to_device(tokens_BT[:, : max(lengths)].contiguous(), device))
     groups = length_groups(lengths, pass_tokens)
     parts = [tokens_BT[group, : lengths[group[-1]]] for group in groups]
     with _one_lookup(encoder.get_input_embeddings(), [each.clamp(min=0) for each in parts]):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from coterie.machine.compute.precision import slow_dtype_warning
 from coterie.tasks.base import RemarkingTask
+from coterie.tasks.mixed_precision import slow_precision_warning
 from coterie.tasks.type_checks import is_language_model
 from coterie.training.learner import ModelLearner
 
@@ -18,6 +19,7 @@ class Remarks:
         self.check_lines = learner.check_learning()  # These are shown as notes.
         chooses_precision = is_language_model(learner.task)
         self._precision_warning = "" if chooses_precision else slow_dtype_warning(learner.model)
+        self._slow_job_warning = slow_precision_warning(learner.task, learner.model)
 
     def new_remarks(self) -> list[str]:
         """Return the warnings that have appeared since the last call."""
@@ -29,7 +31,7 @@ class Remarks:
         if collector is not None:
             texts += collector.remarks()
         texts += [*self._learner.batch_parts.warnings, self._precision_warning]
-        texts += self._learner.base_warnings
+        texts += [self._slow_job_warning, *self._learner.base_warnings]
         if self._timed_agent:
             starvation = self._learner.inputs.warning(self._timed_agent)
             if starvation:

@@ -6,6 +6,7 @@ import functools
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -28,6 +29,8 @@ from coterie.data.features.table_encoding import (
 from coterie.data.features.table_split import LabelledRows, Split
 from coterie.data.features.text_tokens import pretrained_tokenizer
 from coterie.data.files.sources import Data, DataSource
+from coterie.data.pretrained.loading import load_config
+from coterie.data.pretrained.task_model import locate_pretrained
 from coterie.data.samples.held_out import note_left_out
 from coterie.data.samples.sample_files import reading, warn
 from coterie.data.samples.split_record import Hashes
@@ -57,6 +60,7 @@ from coterie.tasks.table_factors import Factorised, Factors
 from coterie.tasks.table_features import TableFeatures, load_encoder, text_columns_lengths
 from coterie.tasks.tabular import METRICS, class_metrics
 from coterie.tasks.text_groups import mean_longest, padded_tokens
+from coterie.tasks.text_packing import can_pack, packed_tokens
 from coterie.types import Batch
 
 TEXT_TOKENS = 12  # A text also pays for some padding, and for a part of its pass.
@@ -87,6 +91,7 @@ class EncodedTableTask(Supervised):
 
     # For each column that an encoder reads, its limit and the tokens of each training row.
     text_lengths: Sequence[tuple[int, Sequence[int]]] = ()
+    packs_texts = False  # on a GPU, instead of padding them to the longest
     lost_columns: Sequence[str] = ()  # Their numbers vary, but reach the model as a constant.
 
     def check_learning(self, model: nn.Module) -> Sequence[str]:
@@ -107,13 +112,18 @@ class EncodedTableTask(Supervised):
     def padding_fraction(self, batches: Sequence[Sequence[int]], is_grouped: bool) -> float:
         """Return how much of the encoder's work on these batches goes into padding."""
         parts = [[own[i] for i in b] for _, own in self.text_lengths for b in filter(len, batches)]
-        total = sum(padded_tokens(own) if is_grouped else max(own) * len(own) for own in parts)
+        total = sum(map(padded_tokens if is_grouped else self._gpu_tokens, parts))
         return 1 - sum(map(sum, parts)) / total if total else 0.0
+
+    def _gpu_tokens(self, lengths: Sequence[int]) -> int:
+        return packed_tokens(lengths) if self.packs_texts else max(lengths) * len(lengths)
 
     def padded_cost(self, batch: Sequence[int]) -> float:
         """Return the work of a GPU on a batch, relative to an average batch of that size."""
         if not (self.text_lengths and len(batch)):
             return 1.0
+        if self.packs_texts:
+            return fmean(self.sample_costs[i] for i in batch) / self._mean_cost
         if len(batch) not in self._mean_padded_tokens:
             means = (mean_longest(own, len(batch)) for _, own in self.text_lengths)
             self._mean_padded_tokens[len(batch)] = sum(TEXT_TOKENS + each for each in means)
@@ -123,6 +133,10 @@ class EncodedTableTask(Supervised):
     def longest_rows(self) -> list[int]:
         """Return the row with the longest text of each column."""
         return [own.index(max(own)) for _, own in self.text_lengths]
+
+    @functools.cached_property
+    def _mean_cost(self) -> float:
+        return fmean(self.sample_costs)
 
     @functools.cached_property
     def _mean_padded_tokens(self) -> dict[int, float]:
@@ -218,17 +232,23 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
         further = [TRIVIAL_RMSE]
         if spec.classes:
             further = [TRIVIAL_ACCURACY, *class_metrics(datasets[0].tensors[1].numpy())]
-        return LoadedData(
-            datasets, {**digests, "lengths": lengths, "metrics": further, "lost": lost}
-        )
+        summary = {**digests, "lengths": lengths, "metrics": further, "lost": lost}
+        return LoadedData(datasets, {**summary, "packs": _packs_texts(spec, root)})
 
     data = load_data(f"{spec.train} for {name}", read)
     train, test = data.datasets
     task = table_task(name, spec, root, train, test, data.summary["metrics"])
     vars(task)["examples_digest"] = data.summary["digest"]  # The rows may be on another machine.
     vars(task)["text_lengths"] = data.summary["lengths"]
+    vars(task)["packs_texts"] = data.summary["packs"]
     vars(task)["lost_columns"] = data.summary["lost"]
     return task.with_pretrained_model() if spec.pretrained else task
+
+
+def _packs_texts(spec: TableSpec, root: str) -> bool:
+    if not spec.pretrained:
+        return False
+    return can_pack(load_config(locate_pretrained(spec, root, with_weights=False)))
 
 
 def _text_lengths(spec: TableSpec, codes_BW: Tensor) -> list[tuple[int, list[int]]]:

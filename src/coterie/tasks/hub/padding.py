@@ -13,6 +13,8 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from coterie.tasks.mixed_precision import attention_bias
+
 # In these models, padding reaches no real token. Others may pool or convolve across it.
 KNOWN_TYPES = ("bert", "distilbert", "roberta", "xlm-roberta", "t5", "mt5", "bart", "marian")
 SKIPPING_PASS_TOKENS = 768  # With cheap padding, a further pass has to save this much of it.
@@ -26,6 +28,13 @@ def can_skip_padding(model: Any) -> bool:
 def skipping_padding(model: Any, *masks_BT: Tensor) -> AbstractContextManager[object]:
     """Skip the padding while a model trains. Each mask marks the tokens of one sequence."""
     return _RealTokens(masks_BT) if can_skip_padding(model) else nullcontext()
+
+
+def model_mask(model: Any, mask_BT: Tensor) -> Tensor:
+    """Return a model's `attention_mask`. transformers waits for a GPU to inspect one of padding."""
+    if mask_BT.is_cpu or model.config.model_type not in KNOWN_TYPES:
+        return mask_BT.long()
+    return attention_bias(mask_BT[:, None, None, :])
 
 
 class _RealTokens(TorchFunctionMode):

@@ -26,7 +26,12 @@ from coterie.machine.dependencies.torch_modules import IGNORED, device_of
 from coterie.runs.log.event_text import join_some
 from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.hub.base import HubTraining, digest
-from coterie.tasks.hub.padding import SKIPPING_PASS_TOKENS, can_skip_padding, skipping_padding
+from coterie.tasks.hub.padding import (
+    SKIPPING_PASS_TOKENS,
+    can_skip_padding,
+    model_mask,
+    skipping_padding,
+)
 from coterie.tasks.mixed_precision import autocast
 from coterie.tasks.sharing.loading import LoadedData
 from coterie.tasks.text_groups import length_groups
@@ -186,7 +191,8 @@ def pair_losses(
             mask = tokens != IGNORED
             tokens = tokens.where(mask, model.config.pad_token_id or 0)
             with autocast(device, dtype), skipping_padding(model, mask, labels != IGNORED):
-                outputs = model(tokens, attention_mask=mask.long(), labels=labels, use_cache=False)
+                given = model_mask(model, mask)
+                outputs = model(tokens, attention_mask=given, labels=labels, use_cache=False)
             yield outputs.loss * (_num_labels(part) / total)
 
 
