@@ -26,6 +26,7 @@ from coterie.llm.models.skeleton import empty_model
 from coterie.llm.models.tiny_copy import MAX_PARAMS
 from coterie.llm.training.attention import is_packed, use_fused_attention
 from coterie.llm.training.chunked_loss import chunked_loss
+from coterie.llm.training.fused_layers import fuse_layers
 from coterie.llm.training.loss import autocast
 from coterie.llm.training.step_memory import chunk_tokens
 from coterie.machine.compute.torch_device import avoid_cudnn_attention
@@ -68,6 +69,8 @@ def build_shard(
         mark_compact(blocks[shard.start : shard.stop])
     if traits.can_pack or (traits.can_fuse and (options.lora or options.trains_all)):
         use_fused_attention(base_model(model), traits.can_pack)
+    if options.device.startswith("cuda") and (options.lora or options.trains_all):
+        fuse_layers(model)
     return CausalShard(model, blocks, shard, options, traits.flow)
 
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from coterie.config.chat_options import USUAL_TOKENS, Vision
 from coterie.config.data_names import listed
-from coterie.config.language_model import LanguageModelSpec
+from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.config.support import unsupported
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.pretrained.base_model import locate
@@ -34,6 +34,7 @@ from coterie.llm.models.model import (
 )
 from coterie.llm.models.size import model_size
 from coterie.llm.training.attention import check_causal, enable_packing, is_packed, unpacked_warning
+from coterie.llm.training.fused_layers import fuse_layers
 from coterie.llm.training.lora_targets import with_adapter
 from coterie.llm.training.loss import summed_losses
 from coterie.llm.training.new_tokens import (
@@ -137,21 +138,27 @@ class LanguageModel:
 
     def build(self) -> nn.Module:
         """Create a model on this machine's device. Models with LoRA share their frozen weights."""
-        if self.spec.lora is None:
-            return self._load(torch.float32).train()
+        model = (
+            self._load(torch.float32) if self.spec.lora is None else self._adapted(self.spec.lora)
+        )
+        if device_of(model).type == "cuda":
+            fuse_layers(model)
+        return model.train()
+
+    def _adapted(self, lora: LoraSpec) -> nn.Module:
         _, commit = locate(self.spec, self.root)
-        model: nn.Module = with_adapter(self._frozen_base, self.spec.lora, commit)
+        model: nn.Module = with_adapter(self._frozen_base, lora, commit)
         if not self.has_images and trains_only_encoders(model):
             raise JobError(
                 "`task.lora.modules` names only layers of an encoder, but the data has no images. "
                 "Add layers of the text model, such as q_proj, or remove `modules`."
             )
         # The learner has set the job's seed.
-        initialize_adapter(model, torch.initial_seed(), self.spec.lora.tokens or ())
+        initialize_adapter(model, torch.initial_seed(), lora.tokens or ())
         if self._start:
-            self._start.load_into(model, self.spec.lora)
+            self._start.load_into(model, lora)
         keep_only_adapter_in_state(model)
-        return model.train()
+        return model
 
     @cached_property
     def _start(self) -> StartAdapter | None:

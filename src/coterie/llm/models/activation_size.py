@@ -9,6 +9,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from coterie.llm.training.fused_layers import is_rms_norm
+
 COMPOSITE_ACTIVATIONS = ("NewGELUActivation", "FastGELUActivation")  # each step saves a tensor
 FEW_TOKENS = 2
 MANY_TOKENS = 256
@@ -45,12 +47,16 @@ class SavedValues:
         """Return what autocast adds for each token, in units of 16 bits.
 
         Each trained layer keeps its own cast of its input, and trained norms keep float32 values.
+        A fused norm keeps only its input, and a frozen one gives the layers 16 bits to share.
         """
         is_full = adapted is block
         layers = {n: each for n, each in adapted.named_modules() if isinstance(each, nn.Linear)}
         inputs = [each.in_features for n, each in layers.items() if is_full or ".lora_A." in n]
-        num_norms = sum("Norm" in type(each).__name__ for each in block.modules())
-        return sum(inputs) - max(inputs, default=0) + is_full * num_norms * self._width
+        casts = sum(inputs) - max(inputs, default=0)
+        norms = [each for each in block.modules() if "Norm" in type(each).__name__]
+        if norms and all(map(is_rms_norm, norms)):
+            return casts - len(norms) * self._width if is_full else 0
+        return casts + is_full * len(norms) * self._width
 
     def _sides(self, module: nn.Module) -> list[int]:
         """One side of each matrix is the hidden state, and the values on the other are saved."""

@@ -13,6 +13,7 @@ from coterie.errors import JobError, quoted
 from coterie.llm.models.description import text_model, wrappers_of
 from coterie.llm.training.fused_attention import PLAIN, attend_by_example, make_mask
 from coterie.llm.training.token_tree import TokenTree
+from coterie.machine.compute.host_copies import to_device
 from coterie.machine.compute.precision import FLOAT16_REMEDY, MIN_WARNED_VALUES
 from coterie.machine.compute.torch_device import is_out_of_memory
 from coterie.machine.dependencies.torch_modules import device_of
@@ -62,8 +63,12 @@ def row_arguments(tokens_T: Tensor, lengths: Sequence[int]) -> dict[str, Any]:
     arguments = {"input_ids": tokens, "attention_mask": torch.ones_like(tokens), "use_cache": False}
     if len(lengths) == 1:
         return arguments
-    positions = torch.cat([torch.arange(length) for length in lengths]).to(tokens.device)
-    return {**arguments, "position_ids": positions[None], "example_lengths": lengths}
+    positions = torch.cat([torch.arange(length) for length in lengths])
+    return {
+        **arguments,
+        "position_ids": to_device(positions, tokens.device)[None],
+        "example_lengths": lengths,
+    }
 
 
 def enable_packing(model: Any) -> None:

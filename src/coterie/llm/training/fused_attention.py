@@ -6,6 +6,8 @@ Without such a kernel, attention keeps a score for every pair of tokens in every
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -13,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from coterie.llm.training.packed_attention import attend_packed, has_packed_kernel
 from coterie.llm.training.token_tree import TokenTree
 
 PLAIN = "sdpa"  # the name of the library's own implementation
@@ -21,6 +24,18 @@ _METADATA = frozenset({
     "device", "dim", "dtype", "get_device", "grad_fn", "is_cpu", "is_cuda", "is_nested", "layout",
     "ndim", "numel", "requires_grad", "shape", "size",
 })  # fmt: skip
+
+_is_unpadded = ContextVar("is_unpadded", default=False)
+
+
+@contextmanager
+def without_padding() -> Iterator[None]:
+    """Declare that masks are all ones. Reading one to find that out would wait for the GPU."""
+    token = _is_unpadded.set(True)
+    try:
+        yield
+    finally:
+        _is_unpadded.reset(token)
 
 
 class WindowMask(Tensor):
@@ -68,6 +83,8 @@ def make_mask(*arguments: Any, **options: Any) -> Tensor | None:
     import transformers
 
     make = transformers.AttentionMaskInterface()[PLAIN]
+    if _is_unpadded.get() and "attention_mask" in options:
+        options["attention_mask"] = None
     length = options.get("q_length") or 0
     window = options.get("local_size") or 0
     padding = options.get("attention_mask")
@@ -131,7 +148,7 @@ def attend_by_example(
     attention_mask: Tensor | None,
     **options: Any,
 ) -> tuple[Tensor, None]:
-    """Run the library's attention on each example, which costs less than masking the whole row."""
+    """Attend within each example, which costs less than masking the whole row."""
     import transformers
 
     attend = transformers.AttentionInterface()[PLAIN]
@@ -142,16 +159,33 @@ def attend_by_example(
         return attend(module, query, key, value, _whole(attention_mask), **options)[0], None
     if isinstance(attention_mask, WindowMask) and max(lengths) <= attention_mask.window_tokens:
         attention_mask = None
+    is_unmasked_row = len(lengths) > 1 and attention_mask is None
+    if is_unmasked_row and _is_packable(module, query, key, value, options):
+        inputs = [each.to(_computed_dtype(query)) for each in (query, key, value)]
+        return attend_packed(inputs, tuple(lengths), options.get("scaling")), None
     layer, key, value = ungrouped(module, query, key, value, attention_mask, options.get("dropout"))
     examples: Any = [(query, key, value)]
     if len(lengths) > 1:
         examples = zip(*(each.split(lengths, dim=2) for each in (query, key, value)), strict=True)  # type: ignore[no-untyped-call]
     outputs = [
-        attend(layer, *inputs, **options)[0]
+        attend(layer, *arguments, **options)[0]
         for own_query, own_key, own_value in examples
-        for inputs in _masked_calls(own_query, own_key, own_value, attention_mask)
+        for arguments in _masked_calls(own_query, own_key, own_value, attention_mask)
     ]
     return outputs[0] if len(outputs) == 1 else torch.cat(outputs, dim=1), None
+
+
+def _is_packable(
+    module: nn.Module, query: Tensor, key: Tensor, value: Tensor, options: dict[str, Any]
+) -> bool:
+    """Return whether the library would compute plain causal attention with flash attention."""
+    is_causal = options.get("is_causal")
+    if is_causal is None:
+        is_causal = getattr(module, "is_causal", True)
+    if not is_causal or options.get("dropout") or options.get("softcap") is not None:
+        return False
+    has_flash = query.is_cuda and _has_grouped_kernel(query, key, value, 0.0)
+    return has_flash and has_packed_kernel(query, value, _computed_dtype(query))
 
 
 def _attend_in_tree(

@@ -20,10 +20,12 @@ from coterie.llm.models.description import blocks_of, head_of
 from coterie.llm.training.attention import is_packed, row_arguments
 from coterie.llm.training.chunked_loss import chunked_loss, summed_cross_entropy
 from coterie.llm.training.deferred_head import can_defer_head, label_logits, run_to_head
+from coterie.llm.training.fused_attention import without_padding
 from coterie.llm.training.packing import MicroBatch, count_labels, pack
 from coterie.llm.training.row_limiter import RowLimiter
 from coterie.llm.training.step_memory import CPU_TOKENS, GPU_TOKENS, RowLimits, chunk_tokens
 from coterie.llm.training_data.chat_examples import Example, image_files
+from coterie.machine.compute.host_copies import to_device
 from coterie.machine.compute.torch_device import avoid_cudnn_attention, free_bytes
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.runs.comparison import RecordScores
@@ -47,7 +49,9 @@ def summed_losses(
     for row in pack(examples, limits.max_tokens if is_packed(model) else 0):
         recomputes = torch.is_grad_enabled() and len(row.tokens_T) > limits.max_kept_tokens
         limiter.begin(limits, row, torch.is_grad_enabled() and not recomputes)
-        with _recomputing(blocks) if recomputes else nullcontext():
+        # An image's patches may be padded.
+        masks = without_padding() if row.with_images is None else nullcontext()
+        with masks, _recomputing(blocks) if recomputes else nullcontext():
             loss = _row_loss(model, row, _arguments(model, row, vision), dtype, limits)
         if torch.is_grad_enabled() and not loss.requires_grad:  # Text skips an encoder's adapter.
             loss = loss + 0 * sum(each.sum() for each in model.parameters() if each.requires_grad)
@@ -83,7 +87,7 @@ def example_losses(
 
 
 def _arguments(model: Any, row: MicroBatch, vision: Vision | None) -> dict[str, Any]:
-    tokens_T = row.tokens_T.to(device_of(model))
+    tokens_T = to_device(row.tokens_T, device_of(model))
     arguments = row_arguments(tokens_T, row.lengths)
     if (example := row.with_images) is None:
         return arguments
@@ -102,8 +106,8 @@ def _row_loss(
     device = device_of(model)
     head = head_of(model)
     # Positions count from the end, because prompt tuning puts virtual tokens before the row.
-    positions_L = (row.positions_L - len(row.tokens_T)).to(device)
-    labels_L = row.labels_L.to(device)
+    positions_L = to_device(row.positions_L - len(row.tokens_T), device)
+    labels_L = to_device(row.labels_L, device)
     trains_head = head is not None and any(each.requires_grad for each in head.parameters())
     vocabulary_size = len(model.get_input_embeddings().weight)
     size = chunk_tokens(vocabulary_size, dtype.itemsize, trains_head or device.type == "cpu")

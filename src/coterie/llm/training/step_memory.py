@@ -20,15 +20,17 @@ Matrix = NDArray[np.float64]
 
 WEIGHT_BYTES = {32: 4.0, 16: 2.0, 8: 1.0625, 4: 0.5625}  # with the scales of quantised weights
 SAFETY_FACTOR = 1.04
-# Larger micro-batches take more memory, and their matrix products are no faster.
+# Larger micro-batches take more memory, and their matrix products are no faster. A small model
+# gets more tokens on a GPU, because launches would take longer than its kernels.
 CPU_TOKENS = 512
 GPU_TOKENS = 2048
+MIN_BLOCK_WORK = 1 << 37  # parameters times tokens; with less, a GPU waits for a block's launches
 MIN_KEPT_TOKENS = 512  # On a GPU, recomputation costs less than micro-batches smaller than this.
 MIN_ROW_TOKENS = 64
 MAX_EXAMPLE_TOKENS = 1 << 20
 CPU_SLICE_VALUES, GPU_SLICE_VALUES = 1 << 20, 1 << 24  # of a matrix that are converted at once
 CHUNK_BYTES, MIN_CHUNK_TOKENS = 1 << 26, 16  # of the logits that exist at once
-# The temporary values of a block, as a fraction of its saved ones. LoRA casts inputs to float32.
+# The temporary values of a block, as a fraction of its saved ones.
 FULL_TRANSIENT = 0.25
 LORA_TRANSIENT = 0.45
 SCORE_BYTES = 6  # for a pair of tokens: the softmax in float32, and its cast
@@ -200,7 +202,7 @@ def _slice_bytes(size: ModelSize, bits: int, mode: StageMode) -> float:
 def choose_row_limits(
     size: ModelSize, work: Training, gpu_bits: int, room_bytes: float
 ) -> RowLimits:
-    """Choose the largest micro-batches that fit on one GPU, if possible without recomputation."""
+    """Choose micro-batches that fit on a GPU and fill it, if possible without recomputation."""
     shards = Shards(size, has_ends=True)
     mode = StageMode(work.bits or gpu_bits, gpu_bits=gpu_bits)
 
@@ -215,4 +217,6 @@ def choose_row_limits(
     num_fitting = num_kept if num_kept >= MIN_KEPT_TOKENS else most_tokens(recomputes=True)
     # With powers of two, small changes of the free memory rarely change how examples are packed.
     max_tokens = 1 << max(MIN_ROW_TOKENS, num_fitting).bit_length() - 1
-    return RowLimits(min(GPU_TOKENS, max_tokens), num_kept)
+    block_params = sum(each.active_params for each in size.blocks) // len(size.blocks)
+    busy_tokens = max(GPU_TOKENS, MIN_BLOCK_WORK // max(1, block_params))
+    return RowLimits(min(busy_tokens, max_tokens), num_kept)

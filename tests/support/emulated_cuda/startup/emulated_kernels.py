@@ -2,7 +2,6 @@
 
 from itertools import pairwise
 
-import emulated_device
 import torch
 
 
@@ -57,7 +56,6 @@ def _check_options(starts, key_starts, max_tokens, is_causal, options):
 
 
 def _packed_attention(q, k, v, starts, key_starts, max_q, max_k, p, is_causal, debugs, **options):
-    emulated_device.note_packed_attention(q, k, v)
     _check_options(starts, key_starts, min(max_q, max_k), is_causal, options)
     kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
     outputs, sums = zip(
