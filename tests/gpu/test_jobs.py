@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
-from coterie.launch.self_test import costs, report, runs
+from coterie.launch.self_test import against_trl, costs, report, runs
 from coterie.launch.start.choose_trainer import launch
 from coterie.serving.loading.open import open_model
 from tests.support import served_run
@@ -109,7 +109,21 @@ def test_the_self_test_tells_right_language_models_from_wrong_ones(gpu, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.processes
+def test_the_self_test_times_both_trainers_on_one_of_two_gpus(gpu, tmp_path, monkeypatch):
+    monkeypatch.setitem(against_trl.SHAPES, "135M", (512, 32, 32, 1, 2, 1))
+    gpu.configure(mib="2048 2048")
+    assert "needs 7 GiB" in against_trl.compare_speed(tmp_path, "3B/4")[1]
+    gpu.configure(log=(logs := tmp_path / "counts"))
+    passed, detail = against_trl.compare_speed(tmp_path, "135M")
+    assert passed
+    assert "times as fast as TRL" in detail
+    assert [len(steps) for steps in gpu.logged_steps(logs)] == [15, 15]
+    assert [*tmp_path.iterdir()] == [logs]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
 def test_the_whole_self_test_passes(gpu, desk):
-    gpu.configure(mib="4096 4096", major=7)
+    gpu.configure(mib="1024 1024", major=7)
     finished = desk.run("doctor", "--self-test", "--json")
     assert all(check["passed"] for check in finished.answer["checks"]), finished.out

@@ -7,12 +7,13 @@ import json
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from coterie.config.installed import require_package
 from coterie.errors import JobError
-from coterie.launch.self_test import costs, layers, runs
+from coterie.launch.self_test import against_trl, costs, layers, runs
 from coterie.launch.self_test.comparison import Check
 from coterie.launch.self_test.setup import LANGUAGE_PACKAGES
 from coterie.machine.compute.device_failure import has_device_failed
@@ -23,7 +24,7 @@ from coterie.machine.compute.torch_device import best_device
 def all_checks(trial: runs.Trial) -> dict[str, tuple[Check, tuple[str, ...]]]:
     """Return each check with the optional packages that it needs."""
     device = trial.device
-    return {
+    checks: dict[str, tuple[Check, tuple[str, ...]]] = {
         **{name: (check, ()) for name, check in layers.checks(device).items()},
         "two agents": (trial.train_on_two_agents, ()),
         "fine-tuning": (trial.fine_tune, LANGUAGE_PACKAGES),
@@ -36,6 +37,11 @@ def all_checks(trial: runs.Trial) -> dict[str, tuple[Check, tuple[str, ...]]]:
         "speed of a chat in 4 bits": (lambda: costs.of_chat(trial), LANGUAGE_PACKAGES),
         "speed of the device": (lambda: costs.of_products(device), ()),
     }
+    if device == "cuda":
+        for shape in against_trl.SHAPES:
+            compare = partial(against_trl.compare_speed, trial.folder, shape)
+            checks[f"LoRA against TRL, {shape}"] = (compare, against_trl.PACKAGES)
+    return checks
 
 
 def run_checks(trial: runs.Trial, names: Sequence[str]) -> Iterator[dict[str, Any]]:

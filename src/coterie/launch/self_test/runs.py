@@ -138,13 +138,8 @@ class Trial:
         """The folder of the language model, which by default is a random one in bfloat16."""
         if self.pretrained:
             return self.pretrained
-        import tokenizers
         import transformers
 
-        vocabulary = {f"w{number}": number for number in range(NUM_WORDS - 1)}
-        vocabulary["</s>"] = NUM_WORDS - 1
-        words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "w0"))
-        words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
         library: Any = transformers
         sizes = {"vocab_size": NUM_WORDS, "hidden_size": WIDTH, "intermediate_size": 2 * WIDTH}
         sizes |= {"num_hidden_layers": NUM_BLOCKS, "eos_token_id": NUM_WORDS - 1}
@@ -153,8 +148,7 @@ class Trial:
             torch.default_generator.manual_seed(0)
             model = library.LlamaForCausalLM(config).bfloat16()
         model.save_pretrained(folder := self.folder / "base")
-        tokenizer = library.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="</s>")
-        tokenizer.save_pretrained(folder)
+        word_tokenizer().save_pretrained(folder)
         return folder
 
     @cached_property
@@ -219,6 +213,19 @@ class Trial:
         texts = (e["text"] for e in read(result.folder / "events.jsonl") if e["kind"] == "warning")
         self.warnings += [text for text in texts if text == UNPACKED]
         return result
+
+
+def word_tokenizer() -> Any:
+    """Return a tokenizer of the words `w0`, `w1` and so on, whose last token is `</s>`."""
+    import tokenizers
+    import transformers
+
+    vocabulary = {f"w{number}": number for number in range(NUM_WORDS - 1)}
+    vocabulary["</s>"] = NUM_WORDS - 1
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "w0"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    library: Any = transformers
+    return library.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="</s>")
 
 
 def generate(engine: Engine, prompts: Sequence[tuple[int, ...]]) -> list[Sequence[Output]]:
