@@ -198,3 +198,18 @@ def test_an_encoder_decoder_does_not_wait_for_the_mask_of_its_texts(gpu, kind, n
         (loss,) = pair_losses(model, pairs)
     assert counts.waits <= num_waits, counts.places
     assert loss.item() == pytest.approx(sum(pair_losses(model.cpu(), pairs)).item(), rel=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("card", TYPES)
+@pytest.mark.parametrize("kind", ["vit", "resnet", "bert", "distilbert", "roberta"])
+def test_a_steady_step_is_queued_without_a_wait(gpu, kind, card):
+    gpu.configure(**CARDS[card])
+    task = build_task("task", spec_of(kind), ".")
+    setup = LearnerSetup(task, lambda each: torch.optim.Adam(each, fused=True), device="cuda")
+    learner = ModelLearner(setup)
+    for _ in range(8):
+        learner.start_step(BATCH).wait()
+    with gpu.count() as counts:
+        learner.start_step(BATCH)
+    assert counts.waits == 0, counts.places

@@ -12,10 +12,8 @@ from coterie.launch.in_process.single_device import SingleDeviceRun
 from coterie.runs import recorder
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.recorder import RunRecorder
-from coterie.tasks.building.kinds import build_task
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.step_scaling import StepScale
-from tests.gpu.test_encoders import spec_of
 from tests.support.emulated_cuda import CARDS
 from tests.support.image_jobs import run, write_images
 from tests.support.scripted_steps import ScriptedTask
@@ -175,20 +173,3 @@ def test_peers_get_a_streamed_gradient_only_after_it_is_unscaled(gpu, monkeypatc
     learner.stream_gradient(range(8), buffer, 1.0, lambda bucket: sent.append(bucket.clone()))
     assert len(sent) > 1
     assert torch.cat(sent[::-1]).equal(learner.gradient_vector())
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("card", ["T4", "4090"])
-@pytest.mark.parametrize("kind", ["vit", "resnet", "bert", "distilbert", "roberta"])
-def test_a_pretrained_encoder_queues_its_steps_without_a_wait(
-    gpu, tmp_path, monkeypatch, kind, card
-):
-    monkeypatch.chdir(tmp_path)
-    gpu.configure(**CARDS[card])
-    task = build_task("task", spec_of(kind), ".")
-    learner = ModelLearner(LearnerSetup(task, FUSED_ADAM, device="cuda"))
-    for _ in range(8):
-        learner.start_step(range(8)).wait()
-    with gpu.count() as counts:
-        learner.start_step(range(8))
-    assert counts.waits == 0, counts.places
