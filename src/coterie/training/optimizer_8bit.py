@@ -25,6 +25,7 @@ from coterie.model_split import STATE_BLOCK_VALUES
 
 # The kernel for CPUs expands a slab to float32, and that for CUDA counts values in 32 bits.
 CPU_SLAB, CUDA_SLAB = 1 << 19, 1 << 30
+GPUS_WITH_KERNEL = ("cuda",)  # The CPU updates the slabs of the others, such as Apple's.
 
 
 @functools.cache
@@ -120,10 +121,10 @@ def _update_compact(parameter: Tensor, state: dict[str, Any], group: dict[str, A
     assert parameter.grad is not None
     state["step"] += 1
     vectors = (parameter.grad.reshape(-1), parameter.view(-1), state["codes_1"], state["codes_2"])
-    # The library has no kernel for other GPUs, such as Apple's, so the CPU updates their slabs.
-    device = parameter.device if parameter.is_cuda else torch.device("cpu")
+    has_kernel = parameter.device.type in GPUS_WITH_KERNEL
+    device = parameter.device if has_kernel else torch.device("cpu")
     tables = [state[key].to(device) for key in ("table_1", "table_2")]
-    width = CUDA_SLAB if parameter.is_cuda else CPU_SLAB
+    width = CUDA_SLAB if has_kernel else CPU_SLAB
     for start in range(0, parameter.numel(), width):
         blocks = slice(start // STATE_BLOCK_VALUES, (start + width) // STATE_BLOCK_VALUES)
         slabs = [each_N[start : start + width] for each_N in vectors]
@@ -138,6 +139,7 @@ def _update_compact(parameter: Tensor, state: dict[str, Any], group: dict[str, A
 def _update_slab(
     slabs: list[Tensor], tables: list[Tensor], step: int, group: dict[str, Any]
 ) -> None:
+    """On CUDA, the kernel runs on the default stream, whichever stream is the current one."""
     gradient_S, values_S, first_S, second_S, first_K, second_K = slabs
     load_kernels().optimizer_update_8bit_blockwise(
         "adam",
