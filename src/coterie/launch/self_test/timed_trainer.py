@@ -26,8 +26,9 @@ EPOCH_STEPS = NUM_CHATS // 8  # Both trainers take 8 chats in a step.
 
 def with_coterie() -> None:
     """Write and train the job of `coterie finetune`."""
-    unsaved = ["checkpoint_every_s=3600"]  # TRL does not save during the timed steps either.
-    settings = FinetuneSettings(epochs=2, validation=0, agents=1, changed_keys=unsaved)
+    # TRL neither saves nor evaluates during the timed steps either.
+    keys = ["checkpoint_every_s=3600", "score_every=2"]
+    settings = FinetuneSettings(epochs=2, validation=0, agents=1, changed_keys=keys)
     runs = Path("runs")
     path, prepared = write_job(MODEL, [CHATS], settings, runs, lambda *_: None)
     job = Finetuning.start(path, prepared, settings, runs, lambda *_: None).job

@@ -14,9 +14,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from coterie.llm.models.description import blocks_of, head_of
 from coterie.llm.training.attention import probe_tokens, row_arguments
 from coterie.llm.training.chunked_loss import Head
+from coterie.llm.training.model_parts import parts_of
 from coterie.machine.compute.torch_device import is_out_of_memory
 from coterie.machine.dependencies.torch_modules import accepts, eval_mode
 
@@ -42,7 +42,8 @@ def run_to_head(
     model: nn.Module, arguments: Mapping[str, Any], positions_L: Tensor
 ) -> tuple[Tensor, Head]:
     """Return the head's inputs at some positions, and the function that turns them into logits."""
-    head = head_of(model)
+    parts = parts_of(model)
+    head = parts.head
     selects = accepts(model, "logits_to_keep")
     assert head is not None
     returned: dict[str, Any] = {}
@@ -55,7 +56,7 @@ def run_to_head(
         raise _ReachedHead
 
     with ExitStack() as hooks:
-        for body in _bodies(model, head):
+        for body in parts.bodies:
             hooks.enter_context(body.register_forward_hook(keep))
         hooks.enter_context(head.register_forward_pre_hook(stop))
         try:
@@ -97,14 +98,6 @@ def _gives_same_logits(model: nn.Module) -> bool:
     if found.shape != expected.shape or found.is_meta:
         return found.shape == expected.shape
     return torch.allclose(found, expected, 0, TOLERANCE * float(expected.nan_to_num(0, 0, 0).max()))
-
-
-def _bodies(model: nn.Module, head: nn.Module) -> list[nn.Module]:
-    """Return the modules that contain the blocks, but not the head."""
-    names = {module: name for name, module in model.named_modules()}
-    steps = names[blocks_of(model)[0]].split(".")
-    paths = (".".join(steps[:depth]) for depth in range(1, len(steps)))
-    return [model.get_submodule(path) for path in paths if not names[head].startswith(f"{path}.")]
 
 
 @contextmanager

@@ -16,11 +16,11 @@ from coterie.config.chat_options import Vision
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import JobError
 from coterie.llm.chat.image_inputs import process_images
-from coterie.llm.models.description import blocks_of, head_of
 from coterie.llm.training.attention import is_packed, row_arguments
 from coterie.llm.training.chunked_loss import chunked_loss, summed_cross_entropy
 from coterie.llm.training.deferred_head import can_defer_head, label_logits, run_to_head
 from coterie.llm.training.fused_attention import without_padding
+from coterie.llm.training.model_parts import parts_of
 from coterie.llm.training.packing import MicroBatch, count_labels, pack
 from coterie.llm.training.row_limiter import RowLimiter
 from coterie.llm.training.step_memory import CPU_TOKENS, GPU_TOKENS, RowLimits, chunk_tokens
@@ -43,7 +43,7 @@ def summed_losses(
 ) -> Iterator[Tensor]:
     """Yield the summed token losses of each micro-batch, computed in the precision `dtype`."""
     avoid_cudnn_attention()
-    blocks = blocks_of(model)
+    blocks = parts_of(model).blocks
     limiter = limiter or RowLimiter()
     limits = limiter.limits or _usual_limits(model, len(blocks), dtype)
     for row in pack(examples, limits.max_tokens if is_packed(model) else 0):
@@ -104,7 +104,7 @@ def _row_loss(
     model: Any, row: MicroBatch, arguments: dict[str, Any], dtype: torch.dtype, limits: RowLimits
 ) -> Tensor:
     device = device_of(model)
-    head = head_of(model)
+    head = parts_of(model).head
     # Positions count from the end, because prompt tuning puts virtual tokens before the row.
     positions_L = to_device(row.positions_L - len(row.tokens_T), device)
     labels_L = to_device(row.labels_L, device)
@@ -116,8 +116,7 @@ def _row_loss(
         if len(labels_L) <= size or not can_defer_head(model):
             return summed_cross_entropy(label_logits(model, arguments, positions_L), labels_L)
         hidden, logits_of = run_to_head(model, arguments, positions_L)
-    in_blocks = {each for block in blocks_of(model) for each in block.parameters()}
-    trained = [each for each in model.parameters() if each.requires_grad and each not in in_blocks]
+    trained = [each for each in parts_of(model).outer_parameters if each.requires_grad]
 
     def logits_in_precision(chunk: Tensor) -> Tensor:
         with autocast(device, dtype):
