@@ -19,6 +19,8 @@ from coterie.agents.profiling.remembered import StepRecords, StepTimes, recall, 
 from coterie.agents.profiling.tensors import num_bytes, saved_bytes
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
+from coterie.llm.models.compact_state import is_compact
+from coterie.model_split import SAVED_STATE_VALUES
 from coterie.tasks.type_checks import is_language_model
 from coterie.training.learner import ModelLearner
 from coterie.training.sample_order import sample_order_of
@@ -329,7 +331,10 @@ def _sample_bytes(saved: Mapping[int, int]) -> float:
 
 def _held_bytes(learner: ModelLearner) -> int:
     """Estimate the bytes of the parameters, their gradients and the optimizer's state."""
-    return sum(num_bytes(p) * (4 if p.requires_grad else 1) for p in learner.model.parameters())
+    parameters = [*learner.model.parameters()]
+    spared_bytes = SAVED_STATE_VALUES * sum(map(num_bytes, filter(is_compact, parameters)))
+    plain_bytes = sum(num_bytes(p) * (4 if p.requires_grad else 1) for p in parameters)
+    return plain_bytes - int(spared_bytes)
 
 
 def _is_slow(
