@@ -147,7 +147,7 @@ def test_other_models_and_jobs_keep_float32(gpu, keys):
     assert {each.dtype for each in outputs} == {torch.float32}
 
 
-@pytest.mark.parametrize("attention", ["sdpa", "eager"])
+@pytest.mark.parametrize("attention", ["sdpa", pytest.param("eager", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", ["bert", "distilbert", "roberta", "xlm-roberta"])
 @pytest.mark.parametrize(("lengths", "num_slots"), [([13, 3, 9, 6, 1], 32), ([5, 5], 10)])
 def test_packed_texts_give_the_results_of_padded_ones(gpu, kind, attention, lengths, num_slots):
@@ -184,6 +184,7 @@ def test_an_encoder_decoder_does_not_choose_float16(gpu, monkeypatch, card, dtyp
     assert build_task("task", Seq2SeqSpec(pretrained="t5", train="a.csv"), ".").dtype == dtype
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "num_waits"), [("t5", 0), ("mt5", 0), ("bart", 1), ("marian", 1)])
 def test_an_encoder_decoder_does_not_wait_for_the_mask_of_its_texts(gpu, kind, num_waits):
     """The decoders of BART and Marian inspect a mask that they create themselves."""

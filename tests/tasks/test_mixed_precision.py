@@ -11,8 +11,9 @@ from coterie.config.task_specs import KINDS
 from coterie.errors import JobError
 from coterie.tasks.building.table_task import Rescaled
 from coterie.tasks.mixed_precision import widened
+from coterie.tasks.supervised import Supervised
 from coterie.training.job_setup import setup_for_task, setup_from_job
-from coterie.training.learner import ModelLearner
+from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.remarks import Remarks
 from tests.config.test_kind_answers import TASKS
 from tests.support.refusals import refusal
@@ -111,3 +112,18 @@ def test_outputs_keep_their_structure():
     pair = namedtuple("Pair", "mean count")(torch.ones(1).bfloat16(), 3)
     (found,) = widened([pair])
     assert (found.mean.dtype, found.count) == (torch.float32, 3)
+
+
+def test_a_pass_that_is_repeated_after_an_overflow_passes_the_gradient_check():
+    def model():
+        return nn.Sequential(nn.Linear(4, 64), nn.Dropout(0.5), nn.Linear(64, 1))
+
+    rows = [(torch.ones(4), torch.tensor([4.0]))] * 2  # The first loss scale overflows.
+    task = Supervised("t", model, rows, rows, nn.MSELoss(), precision="float16")
+    learner = ModelLearner(LearnerSetup(task, torch.optim.SGD))
+    passes = []
+    learner.model.register_forward_hook(lambda *_: passes.append(None))
+    learner.is_judged = True
+    learner.step([0, 1])
+    assert len(passes) > 2
+    assert learner.gradient_check.slopes == [pytest.approx(1, abs=0.2)]

@@ -663,7 +663,8 @@ class ModelLearner:
             restore = saved_random_state()
         rewind = saved_random_state() if self._is_check_due() else None
         loss = with_less_memory(
-            lambda: self._task_gradient(batch), lambda: self._use_less_memory(batch, restore)
+            lambda: self._task_gradient(batch, rewind),
+            lambda: self._use_less_memory(batch, restore),
         )
         self._note_loss(loss)
         if rewind is not None:
@@ -723,8 +724,14 @@ class ModelLearner:
             return self.task.use_less_memory()
         return self.batch_parts.reduce(batch)
 
-    def _task_gradient(self, batch: Batch) -> Loss:
-        return self._propagate(functools.partial(self._partial_losses, batch))
+    def _task_gradient(self, batch: Batch, rewind_draws: Callable[[], None] | None) -> Loss:
+        def compute_losses() -> Iterable[Tensor]:
+            # The gradient check needs the dropout of the last pass, which may be a repeated one.
+            if rewind_draws is not None:
+                rewind_draws()
+            return self._partial_losses(batch)
+
+        return self._propagate(compute_losses)
 
     def _partial_losses(self, batch: Batch) -> Iterable[Tensor]:
         if self.accumulating_task is not None:
