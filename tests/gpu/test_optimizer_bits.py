@@ -177,9 +177,8 @@ def test_a_split_run_chooses_8_bits_and_resumes_on_larger_cards(gpu, desk):
 @pytest.mark.parametrize("strategy", ["auto", TIMED], ids=["auto", "timed"])
 def test_two_agents_train_the_whole_model(gpu, size, desk, strategy):
     # Only `auto` gets the smallest cards, because timed rounds need more memory than exact steps.
-    mib, bits = (
-        (smallest_card_mib(size, has_peers=True), "auto") if strategy == "auto" else (256, 8)
-    )
+    mib = smallest_card_mib(size, has_peers=True) if strategy == "auto" else 256
+    bits = "auto" if strategy == "auto" else 8
     gpu.configure(mib=f"{mib} {mib}")
     settings = ["--set", "agents.use_all=true", "--set", f"strategy={strategy}", "--json"]
     settings += ["--set", f"task.optimizer_bits={bits}", "--no-compare"]

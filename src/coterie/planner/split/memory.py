@@ -34,6 +34,8 @@ LOSS_TOKENS = 64  # whose logits exist at once
 PACKED_INPUTS = 512  # The CPU kernel for generation in 16 bits pads rows to a multiple of this.
 INTEGER_BYTES = {8: 1.0625, 4: 0.625}  # for a weight in a block of the usual size
 NUM_EXCHANGED_VECTORS = 2  # that an agent with peers keeps on its GPU
+# To compare weights with its peers, it copies a slab of them, and widens that to 64 bits.
+CHECKED_VALUES, CHECKED_VALUE_BYTES = 1 << 22, 16
 
 
 def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
@@ -187,6 +189,7 @@ def _whole_gpu_bytes(size: ModelSize, work: Work, gpu_bits: int, has_peers: bool
     mode = StageMode(bits, True, work.longest_tokens, gpu_bits=gpu_bits)
     trained = shards.total("params" if work.trains_all else "adapter_params")[0, -1]
     extra_bytes = has_peers * NUM_EXCHANGED_VECTORS * VALUE_BYTES * trained
+    extra_bytes += has_peers * CHECKED_VALUE_BYTES * min(trained, CHECKED_VALUES)
     extra_bytes += size.encoder_params * bits / 8
     return float(gpu_training_bytes(shards, work, mode)[0, -1] + extra_bytes)
 
