@@ -22,12 +22,13 @@ def run_on_card(
     command: Sequence[object],
     folder: Path,
     card: str,
-    num_steps: int | None,
+    num_steps: int | range | None,
     variables: Mapping[str, str] | None = None,
 ) -> list[Figures]:
     """Return the means over the last `num_steps` steps, for each process that has taken more.
 
-    None stands for the later half of a process's steps, such as the second of two epochs.
+    None stands for the later half of a process's steps, such as the second of two epochs. A range
+    selects steps by their index, and must leave out the first one.
     Large kernels are priced but not computed. The peak memory is that of the whole process.
     """
     with TemporaryDirectory() as name:
@@ -43,6 +44,8 @@ def run_on_card(
             kind = OutOfMemory if "out of memory" in ended.stderr else RuntimeError
             raise kind(f"{' '.join(words)} failed:\n{ended.stdout[-2000:]}{ended.stderr[-4000:]}")
         processes = [[*map(json.loads, log.read_text().splitlines())] for log in logs.iterdir()]
+    if isinstance(num_steps, range):
+        return [_means(steps[num_steps.start - 1 : num_steps.stop]) for steps in processes]
     if num_steps is None:
         return [_means(steps[len(steps) // 2 - 1 :]) for steps in processes]
     return [_means(steps[-num_steps - 1 :]) for steps in processes if len(steps) > num_steps]
