@@ -88,6 +88,24 @@ def test_an_encoder_decoder_reproduces_its_loss_and_its_texts():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("save", "data"), [(t5, "rows.csv"), (yolos, "coco"), (bert, "numbers")])
+def test_training_in_16_bits_is_evaluated_in_float32(save, data):
+    save()
+    if data == "numbers":
+        labels = np.linspace(2000, 2001, 24)
+        pd.DataFrame({"text": TEXTS, "label": labels}).to_csv(data := "rows.csv", index=False)
+    job = written_job(f"base {data} --set task.precision=bfloat16")
+    mixed = build_task("mixed", job.task, job.root)
+    exact = build_task("exact", job.task.model_copy(update={"precision": "auto"}), job.root)
+    model = mixed.build().eval()
+    loss, wanted = (task.loss(model, mixed.fetch([0, 1])) for task in (mixed, exact))
+    loss.backward()
+    assert loss.dtype == torch.float32
+    assert 0 < abs(loss - wanted) < 0.02 * wanted
+    assert mixed.score(model) == pytest.approx(exact.score(model), rel=0, abs=0, nan_ok=True)
+
+
+@pytest.mark.slow
 def test_two_agents_learn_pairs_as_one_does():
     t5()
     job = written_job("base rows.csv --steps=2 --strategy=all-reduce --set agents.use_all=true")

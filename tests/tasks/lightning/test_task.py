@@ -267,3 +267,13 @@ def test_an_epoch_cannot_be_ended_by_one_agent() -> None:
 
     with pytest.raises(JobError, match=r"would end the epoch on only one agent\. Return nothing"):
         learner(Ending).step([0, 1])
+
+
+def test_a_training_step_computes_in_the_precision_of_the_task() -> None:
+    learner = ModelLearner(LearnerSetup(task(precision="bfloat16"), torch.optim.SGD))
+    layer = next(each for each in learner.model.modules() if isinstance(each, nn.Linear))
+    computed: list[torch.dtype] = []
+    layer.register_forward_hook(lambda _, inputs, output: computed.append(output.dtype))
+    learner.step([0, 1])
+    learner.score()
+    assert (computed[0], computed[-1]) == (torch.bfloat16, torch.float32)
