@@ -117,6 +117,28 @@ def test_a_loss_may_use_what_get_batch_samples_has_seen_of_its_step():
     assert_exact(train, may_cut=False)
 
 
+def test_a_trainer_may_clip_only_the_parameters_that_have_gradients():
+    class Trainer(transformers.Trainer):
+        def compute_loss(self, model, inputs, num_items_in_batch=None):
+            return LOSSES["mse"](model(inputs["x"]), inputs["y"], 0)
+
+        def _clip_grad_norm(self, model):
+            used = [each for each in model.parameters() if each.grad is not None]
+            return self.accelerator.clip_grad_norm_(used, self.args.max_grad_norm)
+
+    def train(me):
+        model, rows = make_model(), [{"x": x, "y": y} for x, y in samples]
+        model.unused = torch.nn.Parameter(torch.ones(1))  # Weight decay must leave it alone.
+        settings = arguments(1)
+        settings.max_grad_norm = 0.1
+        optimizer = torch.optim.SGD(model.parameters(), RATE, weight_decay=0.1)
+        Trainer(model, settings, train_dataset=rows, optimizers=(optimizer, None)).train()
+        return weights_of(model)
+
+    samples = TensorDataset(*make_samples(NUM_SAMPLES))
+    assert_exact(train, may_cut=True)
+
+
 @pytest.mark.parametrize("script", [with_trainer, with_accelerate])
 def test_buffers_that_training_changes_are_those_of_one_machine(script, monkeypatch):
     plain_model, samples = make_model, TensorDataset(*make_samples(NUM_SAMPLES))
