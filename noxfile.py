@@ -48,6 +48,11 @@ def install_extras(session: nox.Session, extras: str, *packages: str) -> None:
     session.install("--no-build-isolation", *PINS, "-e", f".[{extras}]", *packages)
 
 
+def torch_pin() -> str:
+    pins = Path("constraints.txt").read_text("utf-8").splitlines()
+    return next(pin for pin in pins if pin.startswith("torch=="))
+
+
 def install_libraries(session: nox.Session) -> None:
     install_extras(session, "libraries")
     session.env.update(KERAS_BACKEND="torch", HF_HUB_OFFLINE="1")
@@ -149,10 +154,22 @@ def flower(session: nox.Session) -> None:
     """Flower's own servers."""
     extend_base(session)
     # Flower pins other versions of uvicorn and other libraries, so only the pin of torch applies.
-    pins = Path("constraints.txt").read_text("utf-8").splitlines()
-    [torch] = [pin for pin in pins if pin.startswith("torch==")]
-    session.install(torch, "flwr==1.47.0", "-e", ".[flower]")
+    session.install(torch_pin(), "flwr==1.47.0", "-e", ".[flower]")
     run_tests(session)
+
+
+@nox.session(tags=["system"])
+def trainers(session: nox.Session) -> None:
+    """Liger and Unsloth, and scripts under the older transformers and TRL that Unsloth needs."""
+    extend_base(session)
+    peers = ("liger-kernel==0.8.7", "unsloth==2026.10.9", "unsloth-zoo==2027.1.1")
+    session.install(torch_pin(), *peers, "-e", ".")
+    # These packages load only beside the CUDA build of PyTorch, and the tests do not need them.
+    session.run_install("python", "-m", "pip", "uninstall", "--yes", "torchvision", "xformers")
+    flags = ("HF_HUB_OFFLINE", "HF_HUB_DISABLE_TELEMETRY", "TRITON_INTERPRET")
+    flags += ("UNSLOTH_DISABLE_STATISTICS", "UNSLOTH_FORCE_CPU")
+    session.env.update(dict.fromkeys(flags, "1"))
+    run_tests(session, "tests/libraries/test_fast_trainers.py", "tests/libraries/test_trl.py")
 
 
 @nox.session(tags=["system"])

@@ -30,6 +30,7 @@ jobs:
           - ray
           - simulators
           - trackers
+          - trainers
           - unity
           - wine
     runs-on: ubuntu-latest

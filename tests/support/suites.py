@@ -38,6 +38,7 @@ SYSTEM = {
     "simulators": ["tests/simulators"],
     "slurm": ["tests/systems/test_slurm.py"],
     "trackers": ["tests/libraries/test_trackers.py"],
+    "trainers": ["tests/libraries/test_liger_and_unsloth.py"],
     "unity": ["tests/unity"],
     "wine": [
         "tests/systems/test_wine.py",

@@ -34,6 +34,7 @@ RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "TORCH
 CURIOUS_LIBRARIES = frozenset(
     {"coterie", "torch", "torchmetrics", "transformers", "accelerate", "datasets", "peft", "trl"}
     | {"lightning", "lightning_fabric", "lightning_utilities", "pytorch_lightning", "wandb"}
+    | {"unsloth", "unsloth_zoo"}
 )
 FRAMEWORK_MODULES = (
     *("accelerate.accelerator", "transformers.trainer", "transformers.training_args", "trl."),
