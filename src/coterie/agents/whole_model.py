@@ -26,11 +26,11 @@ def can_train_whole(job: Job, memory_bytes: int, gpu_bits: int = 0) -> bool:
 
 
 def needs_8_bits(job: Job, memory_bytes: int, gpu_bits: int) -> bool:
-    """Return whether a GPU holds a job's whole model only with an optimizer state in 8 bits."""
-    from coterie.planner.split.optimizer_bits import is_whole_only_in_8_bits
+    """Return whether a GPU lacks the memory for a job's whole model with a state in 32 bits."""
+    from coterie.planner.split.memory import fits_whole
 
     has_peers = job.agents.num_requested != 1
-    return is_whole_only_in_8_bits(*_size_and_work(job), memory_bytes, gpu_bits, has_peers)
+    return gpu_bits > 0 and not fits_whole(*_size_and_work(job), memory_bytes, gpu_bits, has_peers)
 
 
 def least_whole_bytes(job: Job) -> int:

@@ -65,7 +65,7 @@ def is_split(job: Job, checkpoint_folder: Path | None = None) -> bool:
 
 
 def is_whole_in_8_bits(job: Job) -> bool:
-    """Return whether the agents here train the whole model only with a state in 8 bits."""
+    """Return whether the agents here need a state in 8 bits, and then train the whole model."""
     spec = job.task
     assert isinstance(spec, LanguageModelSpec)
     if spec.stages or spec.bits or spec.objective or not _has_agents_here(job):
