@@ -134,7 +134,7 @@ def test_only_a_job_that_allows_and_needs_8_bits_gets_them(gpu, size):
         chosen(full_job(8, "torch.optim:Adamax"))
     gpu.configure(mib=smallest_card_mib(size) * 9 // 10 + allocated_bytes() // MIB)
     assert chosen(full_job("auto")) == ("auto", True)
-    unsplittable = full_job("auto").model_copy(update={"deterministic": True})
+    unsplittable = full_job("auto").model_copy(update={"strategy": "all-reduce"})
     assert chosen(unsplittable) == (8, False)
 
 
