@@ -69,7 +69,7 @@ def build_shard(
         mark_compact(blocks[shard.start : shard.stop])
     if traits.can_pack or (traits.can_fuse and (options.lora or options.trains_all)):
         use_fused_attention(base_model(model), traits.can_pack)
-    if options.device.startswith("cuda") and (options.lora or options.trains_all):
+    if torch.device(options.device).type == "cuda" and (options.lora or options.trains_all):
         fuse_layers(model)
     return CausalShard(model, blocks, shard, options, traits.flow)
 

@@ -115,7 +115,7 @@ def _layout(lengths: Sequence[int]) -> tuple[Tensor, Tensor, Tensor]:
 
 
 def _gather(hidden: Tensor, places: Tensor) -> Tensor:
-    return hidden.flatten(0, 1).index_select(0, places.flatten()).unflatten(0, places.shape)
+    return hidden.flatten(0, 1).index_select(0, places.flatten()).view(*places.shape, -1)
 
 
 @contextmanager

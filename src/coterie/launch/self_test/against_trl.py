@@ -95,7 +95,7 @@ def _measure(folder: Path, trainer: str) -> dict[str, float]:
     variables[VARIABLE] = "YES" if allows_hub_kernels() else "NO"
     variables["HF_HUB_DISABLE_TELEMETRY"] = "1"
     variables["HF_DATASETS_CACHE"] = str(folder / "datasets")
-    options = {"cwd": folder, "env": variables, "stdout": subprocess.DEVNULL}
+    options: dict[str, Any] = {"cwd": folder, "env": variables, "stdout": subprocess.DEVNULL}
     command = module_command(timed_trainer.__name__, trainer)
     child = start_process(command, stops_with_parent=True, stderr=subprocess.PIPE, **options)
     errors = child.communicate()[1].decode(errors="replace")

@@ -22,10 +22,11 @@ def fuse_layers(model: nn.Module) -> None:
     for layer in model.modules():
         if isinstance(layer, _FusedLora | _FusedNorm):
             continue
+        original: type = type(layer)
         if _is_plain_lora(layer):
-            layer.__class__ = _subclass(_FusedLora, type(layer))
+            layer.__class__ = _subclass(_FusedLora, original)
         elif is_rms_norm(layer):
-            layer.__class__ = _subclass(_FusedNorm, type(layer))
+            layer.__class__ = _subclass(_FusedNorm, original)
 
 
 def is_rms_norm(layer: nn.Module) -> bool:

@@ -56,7 +56,10 @@ def _gives_plain_result(device: torch.device, dtype: torch.dtype, head_size: int
             raise
         return False
     examples = zip(*(torch.split(each, [*PROBE_LENGTHS], dim=2) for each in inputs), strict=True)
-    parts = [F.scaled_dot_product_attention(*e, is_causal=True, enable_gqa=True) for e in examples]
+    parts = [
+        F.scaled_dot_product_attention(query, key, value, is_causal=True, enable_gqa=True)
+        for query, key, value in examples
+    ]
     expected = torch.cat(parts, dim=2).transpose(1, 2)
     return torch.allclose(found.cpu().float(), expected, rtol=0, atol=TOLERANCE)
 

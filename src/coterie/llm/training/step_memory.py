@@ -30,6 +30,7 @@ MIN_ROW_TOKENS = 64
 MAX_EXAMPLE_TOKENS = 1 << 20
 CPU_SLICE_VALUES, GPU_SLICE_VALUES = 1 << 20, 1 << 24  # of a matrix that are converted at once
 CHUNK_BYTES, MIN_CHUNK_TOKENS = 1 << 26, 16  # of the logits that exist at once
+BUSY_CHUNK_TOKENS = 320  # With fewer, a GPU reads the head longer than it computes with it.
 # The temporary values of a block, as a fraction of its saved ones.
 FULL_TRANSIENT = 0.25
 LORA_TRANSIENT = 0.45
@@ -122,10 +123,13 @@ def chunk_tokens(vocabulary_size: int, value_bytes: int, is_large: bool) -> int:
 
     Each chunk reads the whole head, so chunks are larger if it is trained or is on a CPU.
 
-    >>> chunk_tokens(152_000, value_bytes=2, is_large=False)
-    220
+    >>> [chunk_tokens(size, value_bytes=2, is_large=False) for size in (152_000, 49_152)]
+    [220, 341]
     """
-    return max(MIN_CHUNK_TOKENS, (1 + is_large) * CHUNK_BYTES // (value_bytes * vocabulary_size))
+    num_tokens = (1 + is_large) * CHUNK_BYTES // (value_bytes * vocabulary_size)
+    if not is_large and num_tokens >= 2 * BUSY_CHUNK_TOKENS:  # Half as many are as fast.
+        num_tokens //= 2
+    return max(MIN_CHUNK_TOKENS, num_tokens)
 
 
 def gpu_training_bytes(shards: Shards, work: Training, mode: StageMode) -> Matrix:
