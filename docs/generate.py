@@ -263,8 +263,8 @@ def guest_keys() -> Iterator[str]:
 VARIABLES = {
     "Devices and processes": {
         "COTERIE_DEVICE": "The device of every command, such as `cpu`, also with `join --stay`.",
-        "COTERIE_PRECISION": "The [precision](../guides/machines.md#precision) of pretrained models "
-        "on this machine: `float32`, `bfloat16` or `float16`.",
+        "COTERIE_PRECISION": "The [precision](../guides/machines.md#precision) of pretrained "
+        "models on this machine: `float32`, `bfloat16` or `float16`.",
         "COTERIE_KERNEL": "The CPU's kernel for [quantised weights]"
         "(../guides/quantized-models.md): `int8`, `float32` or `portable`.",
         "COTERIE_FORK": "With `off`, local agents on Linux are not forked from a process that has "
