@@ -73,6 +73,12 @@ def test_mixed_precision_gives_the_gradients_of_the_cpu(gpu, dtype):
     torch.testing.assert_close(model.weight.grad.cpu(), expected, atol=0.02, rtol=0)
 
 
+def test_softmax_widens_float16_in_both_directions(gpu):
+    scores = torch.tensor([0.0, 0.0], dtype=torch.float16, device="cuda", requires_grad=True)
+    scores.softmax(0, dtype=torch.float32)[0].backward()
+    assert scores.grad.tolist() == [0.25, -0.25]
+
+
 def test_an_older_card_lacks_bfloat16(gpu):
     assert torch.cuda.is_bf16_supported(including_emulation=False)
     gpu.configure(major=7)

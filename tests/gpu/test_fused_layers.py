@@ -29,6 +29,7 @@ FAMILIES = {
     "gemma3_text": {"head_dim": 16, "sliding_window": 8},  # other norms, a scale and a window
     "gpt2": {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0},  # transposed weights
     "phi": {},  # LayerNorm
+    "qwen2_moe": {"num_experts": 4, "moe_intermediate_size": 16, "num_experts_per_tok": 4},
 }
 EXAMPLES = [
     {"input_ids": ids, "labels": ids}

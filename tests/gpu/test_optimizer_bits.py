@@ -169,7 +169,7 @@ def test_a_split_run_chooses_8_bits_and_resumes_on_larger_cards(gpu, desk):
     gpu.configure(mib=f"{mib} {mib}")
     finished = desk.run(*f"{FINETUNE} --steps 2".split())
     assert finished.code == 0, finished.err
-    assert NOTE in (desk.runs / "data/events.jsonl").read_text()
+    assert NOTE in finished.out + finished.err
     gpu.configure(mib="4096 4096")
     finished = desk.run(*f"{FINETUNE} --steps 4 --resume".split())
     assert finished.code == 0, finished.err

@@ -145,6 +145,7 @@ def test_each_gpu_is_tested_and_a_crash_fails_only_its_check(monkeypatch) -> Non
     assert "line 8" in found.markdown().partition("#### crash on GPU 1: B sm_75")[2]
     assert "CUDA_VISIBLE_DEVICES" in found.lines()[-1]
     assert [each.checks[-1].detail for each in saved] == [*[report.UNFINISHED] * 6, "1,0"]
+    assert "has not finished" in saved[1].lines()[-1]
 
 
 @pytest.mark.processes

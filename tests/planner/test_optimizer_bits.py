@@ -6,6 +6,7 @@ import pytest
 
 from coterie.capacity import model_plan
 from coterie.capacity.model_plan import ModelPlan
+from coterie.llm.training.step_memory import Shards, StageMode, gpu_training_bytes
 from coterie.model_split import Training
 from tests.support.split_plans import BLOCK, MODEL, machines
 
@@ -38,6 +39,15 @@ def test_the_plan_chooses_and_names_the_bits(monkeypatch, memory_gb, options, bi
     found = planned(monkeypatch, *memory_gb, **options)
     assert (found.as_dict()["fits"], found.as_dict()["optimizer_bits"]) == (True, bits)
     assert ("in 8 bits, which saves 9.6 GB" in " ".join(found.lines())) == (bits == 8)
+
+
+def test_a_step_of_long_examples_has_room_for_the_gradients_of_its_first_micro_batch():
+    def peak_bytes(step_tokens, longest_tokens):
+        work = Training(step_tokens, longest_tokens, 2, trains_all=True, is_optimizer_fused=True)
+        mode = StageMode(32, num_tokens=256, gpu_bits=16)
+        return gpu_training_bytes(Shards(SIZE, has_ends=True), work, mode)[0, -1]
+
+    assert peak_bytes(200, 100) < peak_bytes(200, 250) == peak_bytes(500, 250)
 
 
 def test_a_refusal_names_the_library_only_if_it_would_help(monkeypatch):

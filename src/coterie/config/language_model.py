@@ -146,8 +146,8 @@ class LanguageModelSpec(SplitSpec):
     outputs. By default, weights keep the precision of the model's files."""
     optimizer_bits: Literal["auto", 32, 8] | None = None
     """The bits of the state of `torch.optim:AdamW` when all weights are trained. The default is 32.
-    With `auto`, a run uses 8 if the model would otherwise be split across GPUs, or not fit at all.
-    A resumed run keeps its bits."""
+    With `auto`, which `finetune --full` writes, a run uses 8 if the model would otherwise be split
+    across GPUs, or not fit at all. A resumed run keeps its bits."""
     max_grad_norm: Positive | None = 1.0
     """The norm to which the gradient is clipped. With `null`, it is not clipped."""
     evaluate_start: Flag | None = None

@@ -77,7 +77,12 @@ class SelfTestReport:
 
     def lines(self) -> list[str]:
         """Return the report as lines of text."""
-        if not self.is_healthy:
+        failed = [check for check in self.checks if not (check.passed or check.skipped)]
+        if [check.detail for check in failed] == [UNFINISHED]:
+            verdict = (
+                "The self-test has not finished. If you did not stop it, update the driver."
+            )
+        elif failed:
             verdict = f"Training on {self.device} failed the test. Update PyTorch"
             on_cpu = " and the driver, or set COTERIE_DEVICE=cpu to train on the CPU."
             verdict += "." if self.device == "cpu" else on_cpu

@@ -20,6 +20,7 @@ from coterie.errors import CheckpointError, NonFiniteError, SampleError
 from coterie.launch.split.split_delivery import StageOutputs
 from coterie.launch.split.split_restart import BeforeCrash
 from coterie.llm.post_training.user_process import RewardError
+from coterie.model_split import describe_compact_state
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
@@ -163,6 +164,8 @@ class SplitLoop:
             await self._feed.prepare()
             await self._learner.prepare()
             self._settle_optimizer_bits(self._placement.optimizer_bits)
+            if self._placement.optimizer_bits == 8:
+                run.log(events.Note(text=describe_compact_state(task.size.compact_params)))
             await self._feed.begin(self._learner, self._record.num_steps, self._later_batches())
             with suppress(Interrupted):
                 await self._train_and_evaluate()

@@ -141,7 +141,9 @@ def gpu_training_bytes(shards: Shards, work: Training, mode: StageMode) -> Matri
     )
     held_SS -= 4 * work.saved_state_values * shards.total("compact_params")
     kept_SS, block_bytes = _activation_bytes(shards, work, mode)
-    kept_SS = kept_SS + (work.step_tokens > mode.num_tokens) * trained_SS  # earlier gradients
+    # A step of long examples may need a second micro-batch, beside the gradients of the first.
+    most_tokens = max(work.step_tokens, work.num_examples * work.longest_tokens)
+    kept_SS = kept_SS + (most_tokens > mode.num_tokens) * trained_SS
     in_block_SS = np.maximum(kept_SS, trained_SS) + (shards.num_blocks > 0) * block_bytes
     in_loss_SS = kept_SS + shards.has_ends * _loss_bytes(shards.size, work, mode)
     passes_SS = np.maximum(in_block_SS + _slice_bytes(shards.size, bits, mode), in_loss_SS)
