@@ -203,6 +203,8 @@ def stand_in_gpu(kind: str = "cuda") -> Iterator[pytest.MonkeyPatch]:
             patch.setattr(GpuTensor, f"is_{each}", each == kind)
         patch.setattr(torch.backends.mps, "is_macos_or_newer", lambda major, minor: major <= 14)
         patch.setattr(torch.cuda, "_lazy_init", lambda: None)
+        # Without a driver, there is neither pinned memory nor an event.
+        patch.setattr("coterie.machine.compute.host_copies._pinned_like", lambda *_: None)
         patch.setattr(torch.accelerator, "current_accelerator", lambda *_, **__: torch.device(kind))
         stream = SimpleNamespace(is_capturing=bool)
         patch.setattr(torch.accelerator, "current_stream", lambda device=None: stream)
