@@ -186,6 +186,7 @@ def test_two_agents_train_the_whole_model(gpu, size, desk, strategy):
     gpu.configure(mib=f"{mib} {mib}")
     settings = ["--set", "agents.use_all=true", "--set", f"strategy={strategy}", "--json"]
     settings += ["--set", f"task.optimizer_bits={bits}", "--no-compare"]
+    settings += ["--batch", "16"]  # With two samples, a busy machine's slower agent is left out.
     finished = desk.run(*f"{FINETUNE} --steps 12".split(), *settings)
     assert finished.code == 0, finished.err
     assert NOTE in finished.err
