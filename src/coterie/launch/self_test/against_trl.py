@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from coterie.data.pretrained.whole_model import build_model
 from coterie.errors import TrainingError
 from coterie.launch.self_test import runs, timed_trainer
 from coterie.launch.self_test.comparison import Outcome
@@ -70,7 +71,7 @@ def _save_model(folder: Path, shape: str) -> None:
     config = library.LlamaConfig(
         **sizes, tie_word_embeddings=True, eos_token_id=tokenizer.eos_token_id
     )
-    library.AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16).save_pretrained(folder)
+    build_model(library.AutoModelForCausalLM, config, dtype=torch.bfloat16).save_pretrained(folder)
 
 
 def _save_chats(path: Path) -> None:

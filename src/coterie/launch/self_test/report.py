@@ -79,9 +79,7 @@ class SelfTestReport:
         """Return the report as lines of text."""
         failed = [check for check in self.checks if not (check.passed or check.skipped)]
         if [check.detail for check in failed] == [UNFINISHED]:
-            verdict = (
-                "The self-test has not finished. If you did not stop it, update the driver."
-            )
+            verdict = "The self-test has not finished. If you did not stop it, update the driver."
         elif failed:
             verdict = f"Training on {self.device} failed the test. Update PyTorch"
             on_cpu = " and the driver, or set COTERIE_DEVICE=cpu to train on the CPU."
