@@ -15,8 +15,8 @@ from coterie.tasks.supervised import Supervised
 from coterie.training.job_setup import setup_for_task, setup_from_job
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.remarks import Remarks
-from tests.config.test_kind_answers import TASKS
 from tests.support.refusals import refusal
+from tests.support.task_sections import TASKS
 
 MINE = """
 import torch

@@ -186,14 +186,14 @@ def test_a_checkpoint_takes_the_room_of_the_cache(monkeypatch):
 def test_an_unreadable_image_ends_a_run_after_its_steps_are_saved(monkeypatch):
     monkeypatch.setenv("COTERIE_IMAGE_CACHE", "off")
     monkeypatch.setenv("COTERIE_INPUT_WORKERS", "0")
-    plain = ModelLearner.step
+    plain = ModelLearner.start_step
 
     def step(learner, batch):
         if learner.num_steps == 2:
             os.rename("photos", "away")
         return plain(learner, batch)
 
-    monkeypatch.setattr(ModelLearner, "step", step)
+    monkeypatch.setattr(ModelLearner, "start_step", step)
     failed = run("train", "photos", "--set", "batch=2", exit_code=1)
     assert "cannot be read" in " ".join(failed.output.split())
     assert Path("runs/photos/checkpoints/step-2").is_dir()

@@ -29,7 +29,6 @@ from coterie.data.pretrained.task_model import pinned_pretrained
 from coterie.engines.processes.local_processes import local_agent_names
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.launch.result import RunResult
-from coterie.launch.split.optimizer_bits import pin_optimizer_bits
 from coterie.launch.split.split_choice import is_split
 from coterie.launch.start.caller_requests import CallerRequests, callers_functions, check_offered
 from coterie.launch.start.changed_scores import comparable_scores
@@ -155,7 +154,10 @@ def check_launch(job: Job, resume: Path | None) -> tuple[Job, ResumePoint | None
     job = with_resumed_start(job, checkpoint_folder) if checkpoint_folder else job
     job = pin_base_model(pin_versions(job, checkpoint_folder), checkpoint_folder)
     job = pin_script_mode(job, _resumed_meta(resume, checkpoint_folder))
-    job = pin_optimizer_bits(job, checkpoint_folder)
+    if job.task is not None and job.task.kind == "language_model":
+        from coterie.launch.split.optimizer_bits import pin_optimizer_bits
+
+        job = pin_optimizer_bits(job, checkpoint_folder)
     return job, resume_point, is_split(job, checkpoint_folder)
 
 
