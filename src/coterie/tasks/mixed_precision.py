@@ -67,7 +67,7 @@ class MixedPrecision:
 
 
 def asks_for_16_bits(task: object) -> bool:
-    """Return whether a task's job demands 16 bits, so that float32 cannot stand in for them."""
+    """Return whether `task.precision` is explicitly bfloat16 or float16."""
     return isinstance(task, MixedPrecision) and DTYPES.get(task.precision) in HALF_DTYPES
 
 

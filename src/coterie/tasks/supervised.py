@@ -228,7 +228,7 @@ class Supervised(DatasetTask):
         return self
 
     def with_pretrained_model(self) -> Self:
-        """Prepare for a slow model that Coterie has loaded itself, and may train in 16 bits."""
+        """Let `auto` choose mixed precision, and evaluate in small batches."""
         self._set_fields(auto_dtypes=HALF_DTYPES)
         return self.with_small_test_batches()
 

@@ -112,7 +112,7 @@ def _new_state(parameter: Tensor) -> dict[str, Any]:
 
 @functools.cache
 def _table(is_signed: bool) -> Tensor:
-    """Return the value of each code, as a fraction of its block's scale."""
+    """Return the dequantisation table, which maps each 8-bit code to a value in [-1, 1]."""
     table: Tensor = load_kernels().create_dynamic_map(signed=is_signed)
     return table
 

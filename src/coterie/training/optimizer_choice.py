@@ -68,7 +68,7 @@ def with_optimizer(work: Training, job: Job) -> Training:
 
 
 def obstacle_to_8_bits() -> str:
-    """Return the problem and its remedy if this machine lacks the library, and otherwise ""."""
+    """Return the error message if bitsandbytes is not installed, and otherwise ""."""
     try:
         require_package("bitsandbytes", "an optimizer state in 8 bits")
     except JobError as error:

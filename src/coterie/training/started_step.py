@@ -63,7 +63,7 @@ class StartedStep:
             )
 
     def wait(self) -> None:
-        """Wait for the step and use its values. A function's error is raised on every call."""
+        """Wait for the step, and call the functions of `read_later`. Their errors are raised."""
         values = self._copy.wait().tolist() if self._copy is not None else []
         for use, value in zip(self._readers, values, strict=True):
             use(value)

@@ -114,7 +114,7 @@ class _FusedLora:
 
 
 def _is_frozen_linear(layer: Any, dtype: torch.dtype) -> bool:
-    """Return whether a layer is a plain product whose weights are neither trained nor packed."""
+    """Return whether a layer is an `nn.Linear` with frozen, unquantised weights of this type."""
     if type(layer) is not nn.Linear or "forward" in vars(layer):
         return False
     weights = [each for each in (layer.weight, layer.bias) if each is not None]

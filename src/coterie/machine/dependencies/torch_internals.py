@@ -114,7 +114,7 @@ def can_skip_steps(optimizer: Optimizer) -> bool:
 
 @contextmanager
 def skipping_step(optimizer: Optimizer, overflowed: Tensor) -> Iterator[None]:
-    """Skip the block's step if a flag on the device is 1, in the way that `GradScaler` does."""
+    """Make `optimizer.step` do nothing if `overflowed` is 1, as `GradScaler` does."""
     vars(optimizer)["found_inf"] = overflowed
     try:
         yield
