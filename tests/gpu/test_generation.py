@@ -7,7 +7,7 @@ import pytest
 import tiny_llama
 import torch
 
-from coterie.cli.models.serve_options import ServeOptions
+from coterie.launch.inference.serve_settings import ServeSettings
 from coterie.llm.generation import device_attention
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Request, Sampling
@@ -143,8 +143,8 @@ def test_each_adapter_responds_as_on_the_cpu(gpu, tmp_path, monkeypatch, kind):
     ]
     responses = []
     for device in ("cuda", "cpu"):
-        options = ServeOptions(device=device)
-        engine = served_models(options.open_models(folders, root))[-1].engine
+        options = ServeSettings(device=device, runs=root)
+        engine = served_models(options.open_models(folders))[-1].engine
         assert next(engine.module.parameters()).device.type == device
         assert engine.shares_passes == (kind == "llama")
         # Later requests read their prompts while earlier ones decode.

@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.cli.models import serve
-from coterie.cli.models.serve_options import ServeOptions
 from coterie.launch.display.joining import showing_how_to_join
 from coterie.launch.display.output import write_lines
 from coterie.launch.inference.batch_machines import BatchMachines
 from coterie.launch.inference.batch_settings import PredictSettings
+from coterie.launch.inference.serve import open_server_invitation
+from coterie.launch.inference.serve_settings import ServeSettings
 from coterie.serving.loading.source import Source
 from coterie.transport.control.keys import CoordinatorKeys
 
@@ -27,8 +27,8 @@ def by_train(folder, key):
 
 
 def by_serve(folder, key):
-    session = SimpleNamespace(options=ServeOptions(listen=ENDPOINT), write_output=write_lines)
-    with serve._inviting(session, Source.find(folder)) as invitation:
+    settings = ServeSettings(listen=ENDPOINT)
+    with open_server_invitation(Source.find(folder), settings, write_lines) as invitation:
         invitation.on_open(ENDPOINT, key)
 
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from coterie.cli.models.serve_options import ServeOptions
 from coterie.launch.inference import placement
 from coterie.launch.inference.batch_settings import PredictSettings
 from coterie.launch.inference.chat import ChatSettings
+from coterie.launch.inference.serve_settings import ServeSettings
 from coterie.machine.compute import devices, memory_limit
 from coterie.machine.compute.devices import Devices
 from coterie.machine.limits.resources import Gpu
@@ -75,7 +75,7 @@ CASES = [
     for is_causal, rows in ((True, LANGUAGE_MODELS), (False, OTHER_MODELS))
     for size, gpus, options, *results in rows
     for (name, command), result in zip(
-        {"serve": ServeOptions, "chat": ChatSettings, "predict": PredictSettings}.items(),
+        {"serve": ServeSettings, "chat": ChatSettings, "predict": PredictSettings}.items(),
         results,
         strict=True,
     )

@@ -13,13 +13,12 @@ import torch
 from safetensors.torch import load_file
 
 import coterie
-from coterie.cli.models import serve
-from coterie.cli.models.serve_options import ServeOptions
 from coterie.data.pretrained.model_cache import cached_models
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
 from coterie.launch.inference import placement
 from coterie.launch.inference.chat import ChatSettings
+from coterie.launch.inference.serve_settings import ServeSettings
 from coterie.llm.models import weight_reader
 from coterie.llm.models.size import model_size
 from coterie.llm.quantization import rounded_cache
@@ -152,19 +151,18 @@ def test_a_run_that_was_trained_in_4_bits_keeps_its_values(base, roundings, caps
 
 def test_several_adapters_share_a_rounded_base(base):
     save_run(run := base.parent / "run", {"rank": 2})
-    options, names = ServeOptions(bits=4, use=["max_tokens=4"]), [str(base), str(run)]
+    options, names = ServeSettings(bits=4, use=["max_tokens=4"]), [str(base), str(run)]
     options.check_several()
-    _, tuned = served_models(options.open_models(names, base.parent))
+    _, tuned = served_models(options.open_models(names))
     assert isinstance(tuned.module.get_input_embeddings().weight, FrozenWeight)
     assert tuned.predict(TEXT) == options.open_model(str(run), base.parent).predict(TEXT)
 
 
 @pytest.mark.filterwarnings("ignore:.*were cut off")
 def test_only_a_model_that_does_not_fit_needs_agents(base, monkeypatch):
-    source, options = Source.find(base), ServeOptions(bits=4, replicas=2, device="cpu")
+    source, options = Source.find(base), ServeSettings(bits=4, replicas=2, device="cpu")
     assert options.place(source).route == "whole"
-    assert "--bits=4" in serve._arguments(options, base)
-    assert ServeOptions(bits=4, listen="127.0.0.1:0").place(source).route == "split"
+    assert ServeSettings(bits=4, listen="127.0.0.1:0").place(source).route == "split"
     monkeypatch.setattr("coterie.launch.inference.chat.SplitModel", None)
     coterie.generate(base, "w3", bits=8, max_tokens=1)
     assert [each.name for each in cached_models()] == ["8-bit/base"]

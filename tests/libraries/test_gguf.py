@@ -20,7 +20,6 @@ from huggingface_hub import constants
 
 import coterie
 from coterie.cli import app
-from coterie.cli.models.serve import _has_weights
 from coterie.data.pretrained import gguf_files
 from coterie.data.pretrained.loading import load_tokenizer
 from coterie.data.pretrained.model_cache import cached_models
@@ -31,6 +30,8 @@ from coterie.data.pretrained.weights import (
     tensor_listing,
 )
 from coterie.errors import JobError
+from coterie.launch.inference.serve import has_weights
+from coterie.launch.inference.serve_settings import ServeSettings
 from coterie.llm.gguf import blocks, convert, rope, tokenizer, weight
 from coterie.llm.gguf.file import GgufFile
 from coterie.llm.gguf.settings import Settings
@@ -338,7 +339,7 @@ def test_a_download_that_has_reserved_its_space_is_incomplete():
     path.write_bytes(data[:-15_000] + bytes(15_000))
     with pytest.raises(JobError, match=r"is incomplete.*only zeros"):
         Source.find(path)
-    assert not _has_weights(str(path), "best", Path("runs"))
+    assert not has_weights(str(path), ServeSettings())
 
 
 def test_a_matrix_of_zeros_causes_only_a_warning(capsys):
@@ -348,9 +349,9 @@ def test_a_matrix_of_zeros_causes_only_a_warning(capsys):
 
 def test_a_server_waits_for_an_incomplete_file_but_not_for_an_unusable_one():
     Path("m.gguf").write_bytes(b"GGUF")
-    assert not _has_weights("m.gguf", "best", Path("runs"))
+    assert not has_weights("m.gguf", ServeSettings())
     with pytest.raises(JobError, match="LoRA"):
-        _has_weights(rewritten({"general.type": "adapter"}), "best", Path("runs"))
+        has_weights(rewritten({"general.type": "adapter"}), ServeSettings())
 
 
 def test_a_full_disk_is_noticed_before_the_conversion(monkeypatch):

@@ -28,9 +28,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 )
 def test_a_server_without_replicas_keeps_its_requests(desk, kind, options):
     pool = kind(desk)
-    (folder := desk.runs / "log").mkdir(parents=True)
     pool.command = (*pool.command[:4], *options, "--replicas", 0, "--max-wait-s", 170)
-    pool.command += ("--log-to", folder, "--code-root", desk.folder)
     pool.start_owner()
     pool.wait_until(lambda: pool.events("demand"))
     with ThreadPoolExecutor() as threads:
@@ -43,7 +41,6 @@ def test_a_server_without_replicas_keeps_its_requests(desk, kind, options):
             pool.joined.terminate()
         assert pool.joined.wait(pools.PATIENCE_S) == EXIT_TERMINATED
     assert (pool.count("joined", "left"), pool.count("joined", "lost")) == (1, 0)
-    assert "demand" in {each["kind"] for each in read(folder / "events.jsonl")}
     pool.owner.terminate()
     assert pool.owner.wait(pools.PATIENCE_S) == 0
 

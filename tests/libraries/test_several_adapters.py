@@ -13,9 +13,9 @@ import pytest
 from typer.testing import CliRunner
 
 from coterie.cli import app as cli
-from coterie.cli.models.serve import _application
-from coterie.cli.models.serve_options import ServeOptions
 from coterie.errors import JobError
+from coterie.launch.inference.serve_settings import ServeSettings
+from coterie.launch.inference.servers.application import open_application
 from coterie.llm.generation import whole_model
 from coterie.llm.generation.request import InvalidRequest, Request, Sampling
 from coterie.serving import replacing
@@ -139,7 +139,8 @@ def test_newer_weights_of_any_run_are_served(root, monkeypatch):
     monkeypatch.setattr(replacing, "CHECK_S", 0.01)
     monkeypatch.setattr(ServingApp, "_all_routes", lambda _, model: replaced.put(model))
     save_run(root / "active", {"rank": 2})
-    with _application([str(root / "sales"), str(root / "active")], ServeOptions(), root, Access()):
+    sources = [str(root / "sales"), str(root / "active")]
+    with open_application(sources, ServeSettings(runs=root), Access()):
         save_run(root / "active", {"rank": 2}, seed=6)
         versions = [[m.version for m in served_models(replaced.get(timeout=60))] for _ in "ab"]
     assert versions == [["2", "1"], ["2", "7"]]

@@ -10,9 +10,8 @@ import pytest
 import torch
 
 import coterie
-from coterie.cli.models.serve import _arguments
-from coterie.cli.models.serve_options import ServeOptions
 from coterie.errors import JobError
+from coterie.launch.inference.serve_settings import ServeSettings
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Draft, Request, Sampling
 from coterie.llm.generation.speculation.draft_model import DraftModel
@@ -192,9 +191,8 @@ def test_generate_takes_a_draft_model_and_refuses_an_unfit_one(tmp_path):
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("speculation", [True, False])
 def test_a_server_counts_drafted_and_accepted_tokens(tmp_path, speculation):
-    options = ServeOptions(speculation=speculation)
-    assert ("--no-speculation" in _arguments(options, tmp_path)) != speculation
-    app = ServingApp(options.open_models([str(saved(tmp_path))], tmp_path), options.limits)
+    options = ServeSettings(speculation=speculation)
+    app = ServingApp(options.open_models([str(saved(tmp_path))]), options.limits)
     body = json.dumps({"prompt": [5], "max_tokens": 40, "logit_bias": {"5": 100}}).encode()
     with serving(app.model) as (port, _):
         url, headers = f"http://127.0.0.1:{port}", {"Content-Type": "application/json"}

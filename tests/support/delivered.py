@@ -31,7 +31,7 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
-from coterie.cli.models.serve_options import ServeOptions
+from coterie.launch.inference.serve_settings import ServeSettings
 from coterie.serving.loading import delivery
 from tests.support.http_server import serving
 
@@ -120,7 +120,7 @@ def spoil_delivered_models():
 @contextmanager
 def served(run):
     """Serve a run on loopback, and yield a function that posts JSON. NAME is the model's name."""
-    model = ServeOptions(name="NAME").open_models([str(run)], Path("runs"))
+    model = ServeSettings(name="NAME").open_models([str(run)])
     with serving(model) as (port, _):
 
         def post(path, **body):

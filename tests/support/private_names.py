@@ -55,7 +55,7 @@ CORE = [
     Uses("training.model_digest", "transformers", "digest", "_original_object_hash"),
     Uses("machine.processes.child_process", "python", "interpreter", "_base_executable"),
     Uses("machine.processes.start_method", "python", "start_method", "_default_context"),
-    Uses("cli.process_exit", "python", "process_exit", "_shutdown _run_exitfuncs"),
+    Uses("machine.processes.process_exit", "python", "process_exit", "_shutdown _run_exitfuncs"),
     Uses("deploy.check.schemas", "kubernetes_validate", "schemas", errors="_definitions"),
     Uses("engines.ray.__main__", "ray", "ray_access", errors="_raylet internal_kv_get"),
     Uses("engines.ray.__main__", "ray", "ray_start", errors="_private start_api_server"),

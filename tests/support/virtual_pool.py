@@ -20,7 +20,7 @@ from types import SimpleNamespace
 from greenlet import getcurrent, greenlet
 
 from coterie.machine.processes import fork_client
-from coterie.pool import hosting, job_process, queued_run, running_jobs
+from coterie.pool import hosting, job_process, queued_inference, queued_run, running_jobs
 from coterie.pool.decision.eligibility import Site
 from coterie.pool.loop import PoolLoop
 from coterie.pool.port import Machine
@@ -120,6 +120,7 @@ class VirtualPool:
         monkeypatch.setattr(job_process.psutil, "boot_time", lambda: self._boot_s)
         monkeypatch.setattr(hosting, "run_hosted", lambda queue, entry, at, keys, run: run())
         monkeypatch.setattr(queued_run, "train", self._train)
+        monkeypatch.setattr(queued_inference, "infer", self._serve)
         monkeypatch.setattr(running_jobs, "dial", dial)
         monkeypatch.setattr(running_jobs, "_free_port", lambda host, port: port)
 
@@ -211,6 +212,9 @@ class VirtualPool:
         body.pid = next(self._pids)
         self.processes[body.pid] = JobProcess(body.pid, int(job), run_id, body)
         return self.processes[body.pid]
+
+    def _serve(self, entry, listen, keys):
+        return self._train(entry, listen, keys, None)
 
     def _train(self, entry, listen, keys, engine):
         process = self.processes[getcurrent().pid]

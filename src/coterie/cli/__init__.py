@@ -21,11 +21,11 @@ from coterie.cli.machines import cache, doctor, join, pairings, pause
 from coterie.cli.models import chat, evaluate, predict, serve
 from coterie.cli.planning import plan
 from coterie.cli.pool import jobs, pool, submit, trials
-from coterie.cli.process_exit import exit_process
 from coterie.cli.training import finetune, init, train
 from coterie.machine.console.standard_streams import set_up_text_streams
 from coterie.machine.dependencies.torch_import import allow_cpu_fallback, request_huge_pages
 from coterie.machine.processes.activity_meter import is_overloaded
+from coterie.machine.processes.process_exit import exit_process
 from coterie.machine.processes.signals import receive_signals
 from coterie.machine.processes.start_method import fork_by_default
 
@@ -102,5 +102,5 @@ app.add_typer(runs.app, name="runs")
 app.add_typer(jobs.app, name="queue")
 app.add_typer(cache.app, name="cache")
 app.add_typer(deploy.app, name="deploy")
-for internal_command in (join.stand_by, serve.replica, serve.stage, pool.queued_job, mirror.mirror):
+for internal_command in (join.stand_by, pool.queued_job, mirror.mirror):
     app.command(cls=Command, hidden=True)(internal_command)

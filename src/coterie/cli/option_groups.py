@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import fields
 from functools import wraps
-from typing import Any, get_type_hints
+from typing import Annotated, Any, get_origin, get_type_hints
 
 from coterie.machine.dependencies.signatures import signature_of
 
@@ -20,19 +20,19 @@ SYNONYMS = (SYSTEM_PROMPT_FLAGS, MAX_NEW_TOKENS_FLAGS, MAX_LENGTH_FLAGS)
 
 
 def expand_options(options_class: type[Any]) -> Callable[[Command], Command]:
-    """Replace a command's parameter of this dataclass type with one option per field.
+    """Replace a command's parameter of this dataclass type with the options that it declares.
 
     >>> from dataclasses import dataclass
     >>> @dataclass(frozen=True)
     ... class Speed:
-    ...     speed: int = 1
+    ...     speed: Annotated[int, "an option"] = 1
     >>> @expand_options(Speed)
     ... def run(path: str, options: Speed) -> None:
     ...     print(path, options.speed)
     >>> run(path="far", speed=3)
     far 3
     """
-    option_types = get_type_hints(options_class, include_extras=True)
+    option_types = _option_types(options_class)
 
     def decorate(command: Command) -> Command:
         hints = get_type_hints(command, include_extras=True)
@@ -58,6 +58,17 @@ def expand_options(options_class: type[Any]) -> Callable[[Command], Command]:
     return decorate
 
 
+def options_from[Options](options_class: type[Options], given: Mapping[str, Any]) -> Options:
+    """Collect a group of options from all the parsed parameters of a command."""
+    return options_class(**{name: given[name] for name in _option_types(options_class)})
+
+
+def _option_types(options_class: type[Any]) -> dict[str, Any]:
+    """Return the fields that declare an option. Any other field keeps its default."""
+    hints = get_type_hints(options_class, include_extras=True)
+    return {name: hint for name, hint in hints.items() if get_origin(hint) is Annotated}
+
+
 def _option_parameters(
     options_class: type[Any], option_types: dict[str, Any]
 ) -> list[inspect.Parameter]:
@@ -69,4 +80,5 @@ def _option_parameters(
             annotation=option_types[each.name],
         )
         for each in fields(options_class)
+        if each.name in option_types
     ]

@@ -226,8 +226,9 @@ def _work(
 ) -> tuple[int, str]:
     keys = folder / KEYS_FOLDER
     if entry.submission.is_server:
-        exit_code = serve(_serve_words(entry, listen, keys)) or EXIT_INTERRUPTED
-        return exit_code, last_log_line(folder / OUTPUT_FILE).removeprefix("coterie: ")
+        from coterie.pool.queued_inference import infer
+
+        return infer(entry, listen, keys)
     if entry.submission.is_batch:
         exit_code = serve(_batch_words(entry, listen, keys))
         if not exit_code and entry.submission.words[0] == "evaluate":
@@ -236,13 +237,6 @@ def _work(
     from coterie.pool.queued_run import train
 
     return train(entry, listen, keys, read_engine(keys))
-
-
-def _serve_words(entry: Entry, listen: str, keys: Path) -> list[str]:
-    submission = entry.submission
-    words = [*submission.words, "--replicas=0", f"--listen={listen}", f"--keys={keys}"]
-    words.append(f"--log-to={submission.run_folder}")
-    return words + ["--ship", f"--code-root={submission.root}"] * bool(submission.root)
 
 
 def _batch_words(entry: Entry, listen: str, keys: Path) -> list[str]:

@@ -23,6 +23,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from coterie.errors import CoterieError, JobError
 from coterie.machine.host.identity import config_folder
+from coterie.migrations.inference import migrate_submission
 from coterie.migrations.queue import is_migrated, migrate_device, migrate_queue
 
 if TYPE_CHECKING:
@@ -82,6 +83,7 @@ class Submission(BaseModel):
     claim: str = ""  # the token with which it has marked that folder
     num_events: int = 0  # that the log of a resumed run already had
     job: str = ""  # the text of the job file, which a server lacks
+    inference: str = ""  # the inputs and the settings of a server, as JSON
     root: str = ""  # the folder of the code
     is_script: bool = False
     is_language_model: bool = False
@@ -391,7 +393,7 @@ def forget_parsed() -> None:
 
 @lru_cache(maxsize=4096)
 def _parse(text: str) -> Submission:
-    return Submission.model_validate_json(text)
+    return Submission.model_validate(migrate_submission(json.loads(text)))
 
 
 @lru_cache(maxsize=1024)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import signal
@@ -15,9 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError
-from coterie.machine.files.atomic_file import atomic_write
 from coterie.machine.processes.signals import send_signal
-from coterie.runs.folder.find_run import SERVER_FILE, reserve_folder
+from coterie.runs.folder.find_run import reserve_folder
 from coterie.runs.folder.requests import drop_requests, take_request
 from coterie.runs.folder.run_lock import exclusive_use, find_user
 from coterie.runs.log import events
@@ -66,14 +64,6 @@ class ServingLog:
             if opened._log is not None:
                 with opened._lock, suppress(CoterieError):
                     opened._log.finish("the server has ended")
-
-    def record_arguments(self, arguments: Sequence[str]) -> None:
-        """Store how the server was started, for `coterie resume`."""
-        if self.folder:
-            with suppress(OSError), atomic_write(self.folder / SERVER_FILE) as path:
-                path.write_text(
-                    json.dumps({"arguments": arguments, "folder": os.getcwd()}), "ascii"
-                )
 
     def write(self, event: events.Record) -> None:
         """Append an event."""

@@ -4,8 +4,8 @@ import pytest
 from typer.testing import CliRunner
 
 from coterie.cli import app
-from coterie.cli.deployment import containers
 from coterie.cli.training import train as up
+from coterie.launch.display import waiting
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.folder import liveness
 from coterie.runs.folder.run_lock import exclusive_use
@@ -24,8 +24,8 @@ def test_only_a_loop_that_has_stopped_turning_is_unhealthy(tmp_path, monkeypatch
     assert invoke("health").exit_code == 0
     os.utime(tmp_path / "alive", (0, 0))
     assert invoke("health").exit_code == 1
-    monkeypatch.setattr(containers, "RETRY_S", 0)
-    containers.wait_until([True, False, False].pop, "a run")
+    monkeypatch.setattr(waiting, "RETRY_S", 0)
+    waiting.wait_until([True, False, False].pop, "a run")
     assert invoke("health").exit_code == 0
 
 

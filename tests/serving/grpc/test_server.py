@@ -11,9 +11,8 @@ import grpc
 import numpy as np
 import pytest
 
-from coterie.cli.models.serve import check_serve_options
-from coterie.cli.models.serve_options import ServeOptions
 from coterie.errors import JobError, Unavailable
+from coterie.launch.inference.serve_settings import ServeSettings
 from coterie.serving.grpc.messages import MESSAGES
 from coterie.serving.grpc.server import GrpcServer
 from coterie.serving.http.access import Access
@@ -139,10 +138,10 @@ def test_a_missing_package_is_named(monkeypatch, hidden):
     for name in hidden:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setattr(sys, "path", [])
-    monkeypatch.setattr("coterie.cli.models.serve.PACKAGES", ())
-    check_serve_options(ServeOptions(), 1)
+    monkeypatch.setattr("coterie.launch.inference.serve_settings.PACKAGES", ())
+    ServeSettings().check_start(1)
     with pytest.raises(JobError, match=r"pip install .?(grpcio|protobuf)"):
-        check_serve_options(ServeOptions(grpc_port=0), 1)
+        ServeSettings(grpc_port=0).check_start(1)
 
 
 def test_health_checks_know_the_services():

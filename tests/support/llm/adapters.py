@@ -8,8 +8,8 @@ import torch
 import yaml
 from safetensors.torch import save_file
 
-from coterie.cli.models.serve_options import ServeOptions
 from coterie.config.language_model import LoraSpec
+from coterie.launch.inference.serve_settings import ServeSettings
 from coterie.llm.models.model import adapter_weights, with_adapter
 from tests.support.llm.generation import tiny, transformers, with_lora, words
 
@@ -60,7 +60,7 @@ def save_all(root, kind="llama"):
 
 
 def together(root, names=NAMES):
-    return ServeOptions().open_models([str(root / name) for name in names], root)
+    return ServeSettings(runs=root).open_models([str(root / name) for name in names])
 
 
 def check_same(found, expected):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -17,8 +15,6 @@ from coterie.runs.folder import liveness
 if TYPE_CHECKING:
     from coterie.config.job import Job
     from coterie.runs.folder.job_runs import JobRuns
-
-RETRY_S = 1.0
 
 
 def keys(
@@ -130,18 +126,6 @@ class RestartOptions:
             write_output(None, [f"{folder} has already finished, so nothing is trained. {remedy}"])
             exit_with_summary(summary, 0, write_output)
         return prepare_folder(folder)
-
-
-def wait_until(
-    is_there: Callable[[], bool], what: str, meanwhile: Callable[[], None] = lambda: None
-) -> None:
-    """Wait without a time limit until `is_there()` is true, and print a notice once."""
-    liveness.clear_mark()  # A previous container may have left one.
-    if not is_there():
-        typer.echo(f"waiting for {what}", err=True)
-        meanwhile()
-        while not is_there():
-            time.sleep(RETRY_S)
 
 
 def is_listening(endpoint: str) -> bool:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import fields
 from functools import partial
 from typing import Any
 
 from coterie.cli.models.serve_options import ServeOptions
+from coterie.cli.option_groups import options_from
 from coterie.config.validation import validate
 from coterie.deploy.check.commands import Program
 from coterie.deploy.check.manifests import unknown
@@ -57,7 +57,7 @@ def _check_options(command: Any, options: dict[str, Any]) -> None:
     if command.name == "join" and not (options["key"] or options["data"]):
         raise JobError("coterie join needs a key. Add --key.")
     if command.name == "serve":
-        ServeOptions(**{each.name: options[each.name] for each in fields(ServeOptions)}).check()
+        options_from(ServeOptions, options).check()
         normalize_step(options["step"])
 
 

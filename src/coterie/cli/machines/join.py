@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from coterie.cli.deployment.containers import is_listening, wait_until
+from coterie.cli.deployment.containers import is_listening
 from coterie.cli.machines.machine_options import Device, YieldAbove, use_device
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, Memory, RunsFolder, command_output
 from coterie.errors import JobError, JoinError
+from coterie.launch.display.waiting import wait_until
 from coterie.machine.compute.devices import announce_device, visible_gpus
 from coterie.machine.compute.gpu_use import YIELD_ABOVE, check_share
 from coterie.machine.compute.memory_limit import limit_environment

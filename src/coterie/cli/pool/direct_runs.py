@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import time
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import psutil
 
+from coterie.cli.output import WriteOutput
 from coterie.errors import JobError
 from coterie.machine.console.shell_commands import shell_words
 from coterie.machine.processes.process_replacement import run_instead
@@ -47,18 +47,15 @@ def _has_lock(pid: int, folder: Path) -> bool:
     return False
 
 
-def resume_run(folder: Path, runs: Path, as_json: bool) -> int:
-    """Become the command that continues a run or a server, and return its exit code."""
+def resume_run(folder: Path, runs: Path, as_json: bool, write_output: WriteOutput) -> int:
+    """Continue a run or a server in this terminal, and return its exit code."""
     check_unused(folder)
-    if (path := folder / SERVER_FILE).exists():
-        try:
-            stored = json.loads(path.read_bytes())
-            words = ["serve", f"--log-to={folder.resolve()}", *stored["arguments"]]
-            os.chdir(stored["folder"])
-        except (OSError, ValueError, LookupError, TypeError) as error:
-            raise JobError(f"Cannot use {path}: {error}. Run `coterie serve` again.") from None
-    else:
-        words = _training_words(folder, runs)
+    if (folder / SERVER_FILE).exists():
+        from coterie.launch.inference.serve import resume_server
+
+        resume_server(folder, write_output)
+        return 0
+    words = _training_words(folder, runs)
     if as_json:
         words.insert(1, "--json")
     return run_instead(module_command("coterie.cli", *words), os.environ)

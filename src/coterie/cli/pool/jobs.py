@@ -171,7 +171,7 @@ def resume(names: Names, runs: RunsFolder = DEFAULT_RUNS_FOLDER, as_json: AsJson
         if folders and len(names) > 1:
             raise JobError(f"{folders[0].name} continues in this terminal. Resume it on its own.")
         if folders:
-            raise typer.Exit(resume_run(folders[0], runs, as_json))
+            raise typer.Exit(resume_run(folders[0], runs, as_json, write_output))
         _show(control.resume(jobs, entries), write_output)
         if not jobs.has_pool():
             write_output(None, [NO_POOL])

@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -19,9 +19,9 @@ from coterie.cli.machines.pause import parse_duration_s
 from coterie.cli.models.batch_options import PredictOptions
 from coterie.cli.models.evaluate import EvaluateOptions, evaluate, needs_one_machine
 from coterie.cli.models.predict import export, predict
-from coterie.cli.models.serve import check_serve_options, serve
+from coterie.cli.models.serve import serve
 from coterie.cli.models.serve_options import ServeOptions
-from coterie.cli.option_groups import expand_options
+from coterie.cli.option_groups import expand_options, options_from
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
     AsJson,
@@ -436,10 +436,6 @@ def _parse(context: typer.Context, words: Sequence[str]) -> dict[str, Any]:
     return given
 
 
-def _options[Options](kind: type[Options], given: Mapping[str, Any]) -> Options:
-    return kind(**{each.name: given[each.name] for each in fields(kind)})  # type: ignore[arg-type]
-
-
 def _training_job(
     given: Mapping[str, Any], request: Request, write_output: WriteOutput
 ) -> tuple[Job, Path | None, int]:
@@ -455,14 +451,14 @@ def _training_job(
     command = request.words[0]
     num_train = 0
     if command == "finetune":
-        settings = _options(FinetuneOptions, given).settings()
+        settings = options_from(FinetuneOptions, given).settings()
         path, prepared = write_job(
             given["model"], given["data"], settings, request.runs, write_output
         )
         job = load_job(path)
         num_train = prepared.num_train
     elif command == "train":
-        options = _options(train.TrainOptions, given)
+        options = options_from(train.TrainOptions, given)
         overrides = [*options.overrides(), *parse_overrides(given["changed_keys"] or ())]
         with ExitStack() as stack:
             paths = given["paths"]
@@ -470,7 +466,7 @@ def _training_job(
                 paths, options, overrides, write_output, stack, request.runs
             )
     else:
-        run_options = _options(train.ScriptRunOptions, given)
+        run_options = options_from(train.ScriptRunOptions, given)
         overrides = [*run_options.overrides(), *parse_overrides(given["changed_keys"] or ())]
         path = Path(given["words"][0])
         job = script_job(path, given["words"][1:], {}, overrides)
@@ -523,6 +519,8 @@ def _check_not_queued(queue: Queue, resumed: Path | None) -> None:
 def _server(given: Mapping[str, Any], request: Request) -> Submission:
     from coterie.config.language_model import LanguageModelSpec
     from coterie.config.support import unsupported
+    from coterie.launch.inference.serve_settings import ServeSettings
+    from coterie.launch.inference.settings_json import dump_settings
     from coterie.machine.network.addresses import is_loopback
     from coterie.pool.on_ray import NO_SERVERS
     from coterie.pool.queue import Queue
@@ -531,8 +529,8 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
 
     if Queue().is_on_ray():
         raise JobError(NO_SERVERS)
-    options = _options(ServeOptions, given)
-    check_serve_options(options, len(given["source"]))
+    options = options_from(ServeOptions, given)
+    options.check_start(len(given["source"]))
     if len(given["source"]) > 1 or options.engine != "local":
         raise JobError(
             "A queued server has one model, and uses the pool's devices. Run it directly."
@@ -570,7 +568,12 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
         source.is_huggingface,
     )
     is_language_model = source.is_huggingface or isinstance(source.spec, LanguageModelSpec)
-    ports = {"http_port": options.port, "grpc_port": options.grpc_port, "after": after}
+    ports: dict[str, object] = {
+        "http_port": options.port,
+        "grpc_port": options.grpc_port,
+        "after": after,
+    }
+    ports["inference"] = dump_settings(given["source"], options, ServeSettings)
     return submission.model_copy(update={"is_language_model": is_language_model, **ports})
 
 
@@ -595,10 +598,10 @@ def _model_job(
     if command == "predict":
         if not (files and given["out"]):
             raise JobError("A queued `predict` has no screen. Name an input file, and add --out.")
-        options = _options(PredictOptions, given)
+        options = options_from(PredictOptions, given)
         options.order("")  # This raises for invalid options.
     elif command == "evaluate" and files:
-        options = _options(EvaluateOptions, given)
+        options = options_from(EvaluateOptions, given)
         if needs_one_machine(source, files, options, request.runs):
             options = None
     if options is None:

@@ -12,7 +12,7 @@ from coterie.errors import JobError
 EVENTS_FILE = "events.jsonl"
 CLAIM_FILE = ".queued"
 MACHINES_FILE = "machines.json"  # the versions of the packages with which a queued job has run
-SERVER_FILE = ".server.json"  # the arguments and the working folder of `coterie serve`
+SERVER_FILE = ".server.json"  # the settings and the working folder of `coterie serve`
 JOB_NAME_VARIABLE = "COTERIE_QUEUED_AS"  # the name of the job, within a queued command
 DEFAULT_RUNS_FOLDER = Path("runs")
 NUM_SUGGESTED = 5

@@ -6,7 +6,7 @@ import sys
 
 PROGRAM = """
 import gzip, threading
-from coterie.cli.process_exit import exit_process
+from coterie.machine.processes.process_exit import exit_process
 threading.Thread(target=threading.Event().wait, daemon=True).start()
 plain, packed = open("log", "w"), gzip.open("log.gz", "wt")
 plain.write("loss"), packed.write("loss")

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import math
+from dataclasses import asdict
+from pathlib import Path
+
 import pytest
 
 from coterie.cli.models.serve_options import ServeOptions
 from coterie.errors import JobError
+from coterie.launch.inference.serve_settings import ReplicaSettings, ServeSettings
+from coterie.launch.inference.servers.local_agent import local_agent_command
+from coterie.launch.inference.settings_json import dump_settings, load_settings
 from tests.support.refusals import refusal
 
 
@@ -29,4 +36,22 @@ from tests.support.refusals import refusal
 )
 def test_refusals(options, message):
     with pytest.raises(JobError, match=message):
-        ServeOptions(**options).check()
+        ServeSettings(**options).check()
+
+
+def test_the_options_have_the_defaults_of_the_settings():
+    assert asdict(ServeOptions()) == asdict(ServeSettings())
+
+
+def test_settings_survive_json():
+    settings = ServeSettings(token_file=Path("t\udce9"), max_wait_s=math.inf, use=["a=1"])
+    text = dump_settings(["a", "b"], settings, ServeSettings)
+    assert load_settings(text, ServeSettings) == (["a", "b"], settings)
+
+
+def test_a_local_replica_gets_the_settings_of_its_model_and_none_of_the_access():
+    own = {"bits": 4, "speculation": False, "use": ["a=1"], "runs": Path("other")}
+    private = dict.fromkeys(("token_file", "tls_key", "keys"), Path("private"))
+    command = local_agent_command("replica", ["a"], ServeSettings(**own, **private))
+    assert load_settings(command[-1], ReplicaSettings) == (["a"], ReplicaSettings(**own))
+    assert "private" not in command[-1]

@@ -1,4 +1,4 @@
-"""Runs a language model on several agents for `coterie serve`."""
+"""Serves a language model whose layers are split over several agents."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from coterie.cli.models.serve_options import ServeSession
 from coterie.launch.inference.on_agents import SplitModel
+from coterie.launch.inference.servers.session import ServeSession
+from coterie.serving.http.app import ServingApp
+from coterie.serving.http.server import Server
+from coterie.serving.replicas.pool import MIN_WAIT_S
 
 if TYPE_CHECKING:
     from coterie.serving.loading.source import Source
@@ -18,19 +21,15 @@ def serve_on_agents(
     session: ServeSession, source: Source, num_local: int, invitation: Invitation | None
 ) -> None:
     """Serve a language model until this process is stopped."""
-    from coterie.serving.http.app import ServingApp
-    from coterie.serving.http.server import Server
-    from coterie.serving.replicas.pool import MIN_WAIT_S
-
-    options = session.options
-    source = replace(source, name=options.name or source.name)
-    split = SplitModel(source, options, options.max_batch, options.use_keys, session.runs)
-    if not num_local:
-        split.engine.outage_wait_s = max(options.max_wait_s, MIN_WAIT_S)
+    settings = session.settings
+    source = replace(source, name=settings.name or source.name)
+    split = SplitModel(source, settings, settings.max_batch, settings.use_keys, settings.runs)
+    if not num_local:  # Requests then have to wait for machines to join.
+        split.engine.outage_wait_s = max(settings.max_wait_s, MIN_WAIT_S)
     with split.running(
         num_local, session.tell, session.tell_plan, invitation, follows_run=True
     ) as keeper:
-        app = ServingApp(split.model, options.limits, session.access)
+        app = ServingApp(split.model, settings.limits, session.access)
         context = split.model.context if keeper.plan else None  # Otherwise the plan will say it.
         report = partial(session.report, source.name, keeper.version, True, context)
         server = Server(app, session.endpoint, report)

@@ -9,11 +9,12 @@ import threading
 from dataclasses import asdict, replace
 from typing import Any
 
-from coterie.cli.models.serve_options import ServeOptions, ServeSession
 from coterie.config.engine import AUTO, LOCAL, Engine
 from coterie.config.installed import require_package
 from coterie.engines.ray.cluster_probe import find_cluster, verify_access, with_token_auth
 from coterie.engines.ray.serve_replica import RunHost, ServeArguments
+from coterie.launch.inference.serve_settings import ServeSettings
+from coterie.launch.inference.servers.session import ServeSession
 from coterie.runs.log import events
 from coterie.serving.http.app import RUNS_ALONE
 from coterie.serving.http.endpoint import Endpoint
@@ -23,38 +24,42 @@ from coterie.serving.serving_log import REPORT_S, merge_reports
 
 def serve_on_ray(session: ServeSession, source: Source) -> None:
     """Serve requests on a Ray cluster until this process is stopped."""
-    options = session.options
-    host = _host(source, session.options)
-    version = source.weights(options.step).version
+    settings = session.settings
+    host = _host(source, settings)
+    version = source.weights(settings.step).version
     given = {
-        key: each for key, each in asdict(options).items() if key in ServeArguments.model_fields
+        key: each for key, each in asdict(settings).items() if key in ServeArguments.model_fields
     }
-    given |= {"name": options.name or source.name, "use": options.use_keys, "token_file": ""}
+    given |= {"name": settings.name or source.name, "use": settings.use_keys, "token_file": ""}
     arguments = ServeArguments(source=str(host.source.path), **given)
-    address = _find_cluster(options.ray_address or AUTO)
+    address = _find_cluster(settings.ray_address or AUTO)
     from coterie.engines.ray.serve_app import connected, deployed
 
     with (
         connected(address, _hand_over(session.endpoint)),
-        deployed(arguments, session.access, host, options.replicas) as ask_host,
+        deployed(arguments, session.access, host, settings.replicas) as ask_host,
     ):
         is_ended = threading.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: is_ended.set())
-        if obstacle := ask_host("obstacle"):
+        obstacle = ask_host("obstacle")
+        if obstacle:
             logging.getLogger("coterie.serving").warning(RUNS_ALONE, arguments.name, obstacle)
         context = ask_host("context")
         session.report(arguments.name, version, context is not None, context)
         while not is_ended.wait(REPORT_S):
-            if reports := ask_host("take_reports"):
+            reports = ask_host("take_reports")
+            if reports:
                 session.log.write(events.Serving(**merge_reports(reports)))
 
 
-def _host(source: Source, options: ServeOptions) -> RunHost:
+def _host(source: Source, settings: ServeSettings) -> RunHost:
     """Build the run's host with absolute paths, since Ray's processes start in another folder."""
     source.check_base()  # The nodes of the cluster read the base model from its own folder.
     job = source.job and source.job.model_copy(update={"root": os.path.abspath(source.root)})
-    return RunHost(replace(source, path=source.path.resolve(), job=job), options.step, options.ship)
+    return RunHost(
+        replace(source, path=source.path.resolve(), job=job), settings.step, settings.ship
+    )
 
 
 def _find_cluster(address: str) -> str:

@@ -1,0 +1,1 @@
+"""The ways in which `serve` runs a model, and the parts that they share."""
