@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from coterie.coordinator.coordinator import Coordinator, restore_run
+from coterie.coordinator.rounds.protocols.choice import make_rounds
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.transport.control import messages
@@ -19,7 +20,7 @@ ENDLESS = {"epochs": 1e4}
 
 
 def restored(h: Any, num_events: int | None = None) -> Run:
-    run = Run(h.run.job, h.run.num_agents)
+    run = Run(h.run.job, h.run.num_agents, make_rounds)
     restore_run(run, json.loads(json.dumps(h.events[:num_events])))
     return run
 

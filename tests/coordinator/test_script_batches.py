@@ -2,6 +2,7 @@
 
 import pytest
 
+from coterie.coordinator.rounds.protocols.choice import make_rounds
 from coterie.coordinator.rounds.schedule import issue_block
 from coterie.coordinator.rounds.script_shares import script_shares
 from coterie.coordinator.state.run_state import Run
@@ -36,7 +37,8 @@ def test_every_position_is_trained_once_despite_a_failure(harness):
 @pytest.mark.parametrize(("stored", "order"), [({}, "shuffled"), ({"order": "loader"}, "loader")])
 def test_a_resumed_run_keeps_its_order(stored, order):
     resume = ResumeState(meta=migrate_meta({"job": {"script": stored}, "round": 1}), files={})
-    assert Run(make_job(**JOB), 2, resume).make_welcome().job["script"]["order"] == order
+    run = Run(make_job(**JOB), 2, make_rounds, resume)
+    assert run.make_welcome().job["script"]["order"] == order
 
 
 def test_samplers_that_disagree_end_the_run(harness):

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import torch
 
 from coterie.agents.runtime import effects
+from coterie.coordinator.rounds.protocols.choice import make_rounds
 from coterie.coordinator.rounds.script_shares import note_division, script_shares
 from coterie.coordinator.state.run_state import Run
 from coterie.scripts.adapters.patching import AdaptedScript, current_script
@@ -46,7 +47,7 @@ class RunningPeak(torch.nn.Module):
 
 def run_shared(train, **settings):
     """Run one epoch of `train(me)`. Return the agents, and the block of the last step."""
-    run, blocks = Run(make_job(**SCRIPT_JOB), 2, None), {}
+    run, blocks = Run(make_job(**SCRIPT_JOB), 2, make_rounds, None), {}
     losses = StepLosses()
     run.planning = SimpleNamespace(
         strategy=parse("all-reduce"), requested_strategy=None, replan_cause="never planned"

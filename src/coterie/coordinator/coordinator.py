@@ -13,26 +13,21 @@ from typing import Any
 
 from coterie.config.job import Job
 from coterie.coordinator.decisions.guesses import check_guesses, request_profiles
-from coterie.coordinator.decisions.outlier_members import reprobe_left_out
 from coterie.coordinator.decisions.simulators import end_rollouts_if_due
 from coterie.coordinator.failed_joins import stop_awaiting_failed
 from coterie.coordinator.failure_watch import FailureWatch
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.main_process import summary_notes
 from coterie.coordinator.message_handlers import handle_message
-from coterie.coordinator.rounds.cut_blocks import hold_rounds
 from coterie.coordinator.rounds.divergence import restore_divergence
 from coterie.coordinator.rounds.fill_queues import fill_queues
+from coterie.coordinator.rounds.protocols.choice import make_rounds
 from coterie.coordinator.rounds.receive_files import advance_uploads
 from coterie.coordinator.rounds.regroup import replace_server
 from coterie.coordinator.rounds.schedule import expected_round_s
 from coterie.coordinator.rounds.survey_links import advance_survey
 from coterie.coordinator.stalled_agents import StalledAgents
-from coterie.coordinator.state.agents import (
-    MIN_MISSED_HEARTBEATS,
-    PROBED_FIELDS,
-    Liveness,
-)
+from coterie.coordinator.state.agents import MIN_MISSED_HEARTBEATS, PROBED_FIELDS, Liveness
 from coterie.coordinator.state.base_run import BaseCoordinator
 from coterie.coordinator.state.membership import ServerState
 from coterie.coordinator.state.planning import SYNC_COST_PRIOR
@@ -84,7 +79,7 @@ class Coordinator(BaseCoordinator[Run]):
         resume: ResumeState | None = None,
         past_events: Iterable[Mapping[str, Any]] = (),
     ) -> None:
-        self.run = Run(job, num_agents, resume)
+        self.run = Run(job, num_agents, make_rounds, resume)
         restore_run(self.run, past_events)
         self._last_progress_s = self._last_reminder_s = 0.0
         self._watch = FailureWatch(self.run, self.handle_loss)
@@ -160,7 +155,7 @@ class Coordinator(BaseCoordinator[Run]):
 
     def stop(self, reason: str) -> None:
         super().stop(reason)
-        hold_rounds(self.run)
+        self.run.rounds.stop()
 
     def tick(self, now_s: float) -> None:
         """Check for failures, log progress, and do whatever else is due."""
@@ -188,8 +183,7 @@ class Coordinator(BaseCoordinator[Run]):
         end_rollouts_if_due(run)
         check_guesses(run)
         request_profiles(run)
-        if run.planning.is_timed and not (run.stop_reason or run.reached_limit()):
-            reprobe_left_out(run)  # The plan is checked only between rounds, which may be long.
+        run.rounds.tick()
         advance_survey(run)
         if run.has_begun and now_s > self._last_progress_s + PROGRESS_INTERVAL_S:
             self._last_progress_s = now_s

@@ -6,7 +6,7 @@ import math
 from collections.abc import Generator
 
 from coterie.coordinator.decisions.guesses import begin_probing
-from coterie.coordinator.decisions.timed_support import allows_timed, expects_timed_rounds
+from coterie.coordinator.decisions.timed_support import allows_timed, will_tolerate_wrong_estimates
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import trained_bytes
 from coterie.coordinator.waits import Wait
@@ -69,7 +69,7 @@ def may_skip_stragglers(run: Run) -> bool:
     if run.job.agents.start_early is False or not _may_begin_alone(run):
         return False
     are_own_ready = all(name in members and members[name].ready for name in run.own_agents or ())
-    return are_own_ready and expects_timed_rounds(run)
+    return are_own_ready and will_tolerate_wrong_estimates(run)
 
 
 def is_long_alone(run: Run) -> bool:

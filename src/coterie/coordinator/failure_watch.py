@@ -7,7 +7,6 @@ from typing import Any
 
 from coterie.coordinator.reconnects import ask_for_progress
 from coterie.coordinator.rounds.evaluate_and_save import find_successor
-from coterie.coordinator.rounds.regroup import is_silence_harmless
 from coterie.coordinator.rounds.schedule import expected_round_s
 from coterie.coordinator.set_aside import is_replaceable, resolve_abort, suspend
 from coterie.coordinator.state.agents import (
@@ -48,7 +47,7 @@ class FailureWatch:
         detector = membership.members[name].detector
         was_silent = detector.liveness(run.now_s) is not Liveness.ALIVE
         detector.record(run.now_s)
-        if not was_silent or run.is_ending or run.planning.is_asynchronous:
+        if not was_silent or run.is_ending or not run.rounds.exchanges_together:
             return
         if self._is_indispensable(name) and not membership.is_aborted:
             ask_for_progress(run, name)
@@ -131,7 +130,7 @@ class FailureWatch:
                 place = f" at {agent.heartbeat.place}" if agent.heartbeat.place else ""
                 suspend(run, name, f"no progress for {detector.computing_s:.0f} s{place}")
         elif is_replaceable(run, name):
-            if not is_silence_harmless(run, name, detector.silence_s(run.now_s)):
+            if not run.rounds.is_silence_harmless(name, detector.silence_s(run.now_s)):
                 suspend(run, name, silence)
         elif run.has_begun and name not in membership.group.members:
             membership.forget_links(name)  # Neither a plan nor a newcomer may wait for it.
@@ -179,10 +178,11 @@ class FailureWatch:
         if is_exempt or not self._is_stuck(members[name]):
             return False
         others = members.keys() & set(run.membership.group.members) - {name}
-        if run.planning.is_timed and not all(self._is_stuck(members[other]) for other in others):
-            return True  # They keep training, but cannot commit their steps.
         idle_s = (run.now_s - members[other].detector.last_busy_s for other in others)
-        return run.planning.is_asynchronous or any(seconds > STUCK_S for seconds in idle_s)
+        return run.rounds.is_stuck_agent_blocking(
+            are_others_stuck=all(self._is_stuck(members[other]) for other in others),
+            is_another_idle=any(seconds > STUCK_S for seconds in idle_s),
+        )
 
     def _is_stuck(self, agent: AgentRecord) -> bool:
         if self._run.shares_rollouts:  # An operation is only a step or a few updates.

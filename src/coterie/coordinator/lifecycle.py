@@ -22,9 +22,9 @@ from coterie.coordinator.decisions.replanning import (
     replan_if_better,
     withdraw_unsafe_guesses,
 )
-from coterie.coordinator.decisions.script_steps import is_at_barrier
 from coterie.coordinator.early_start import is_long_alone, may_skip_stragglers, start_early
 from coterie.coordinator.main_process import complete_output, lacks_final_files
+from coterie.coordinator.rounds.commit_queues import close_queues, commit_and_close, end_round
 from coterie.coordinator.rounds.divergence import check_final_model, go_back_if_diverged
 from coterie.coordinator.rounds.evaluate_and_save import (
     end_epoch,
@@ -50,28 +50,10 @@ from coterie.coordinator.rounds.regroup import (
     replace_server,
     reprobe_links,
 )
-from coterie.coordinator.rounds.schedule import (
-    drain_rounds,
-    issue_block,
-    keep_members_busy,
-    max_epochs,
-    wait_for_block,
-)
-from coterie.coordinator.rounds.script_barriers import (
-    blocking_scripts,
-    dismiss_blocking_scripts,
-    finish_queued_steps,
-    pass_barrier,
-    prepare_last_steps,
-)
+from coterie.coordinator.rounds.schedule import drain_rounds
+from coterie.coordinator.rounds.script_barriers import finish_queued_steps
 from coterie.coordinator.rounds.strategy_trials import find_alternative, run_trial
 from coterie.coordinator.rounds.survey_links import survey_all
-from coterie.coordinator.rounds.timed_rounds import (
-    close_queues,
-    commit_and_close,
-    end_round,
-    train_timed_round,
-)
 from coterie.coordinator.state.agents import ABSENCE_LIMIT_S, EVICT_AFTER_S, Liveness
 from coterie.coordinator.state.back_off import FIRST_WAIT_S
 from coterie.coordinator.state.membership import GroupMembership
@@ -128,9 +110,9 @@ def train(run: Run, comparisons_due: list[float]) -> Steps:
         elif run.is_epoch_end_awaited:
             yield from end_epoch(run)
         elif is_evaluation_due(run):
-            yield from evaluate(run, trains_on=run.planning.is_asynchronous)
+            yield from evaluate(run, may_train=True)
         elif is_save_due(run):
-            yield from (drain_rounds(run) if run.planning.is_asynchronous else ())
+            yield from run.rounds.prepare_checkpoint()
             request_checkpoint(run)
         elif is_copy_due(run):
             request_copy(run)
@@ -270,8 +252,8 @@ def reconnect_members(run: Run) -> Steps:
         return
     rounds = (membership.members[name].last_round for name in membership.up_to_date)
     newest_round = max(rounds, default=-1)
-    if run.planning.is_asynchronous and membership.up_to_date:
-        newest_round = ledger.committed  # rounds of asynchronous members cannot be compared
+    if membership.up_to_date and not run.rounds.commits_in_order:
+        newest_round = ledger.committed  # The numbers of their rounds cannot be compared.
     if newest_round < ledger.committed:
         run.is_model_lost = True
         raise TrainingError(
@@ -296,7 +278,7 @@ def _is_scored(run: Run) -> bool:
     if run.shares_rollouts and run.reached_goal() and not results.has_lost_best:
         return True  # The run delivers the snapshot that has reached it.
     has_trained_since = results.num_scored_samples not in (None, run.progress.ledger.num_samples)
-    if run.planning.is_asynchronous and has_trained_since:
+    if has_trained_since and not run.rounds.commits_in_order:
         return False  # A round with a lower number may have been committed later.
     return run.job.script is not None or scored_round >= run.progress.ledger.committed
 
@@ -306,17 +288,10 @@ def _is_scored(run: Run) -> bool:
 
 def train_next_block(run: Run) -> Steps:
     """Improve the plan if possible, issue the next block, and wait until another one is due."""
-    ledger = run.progress.ledger
-    is_asynchronous = run.planning.is_asynchronous
-    if run.job.script and run.planning.is_timed:
-        yield from dismiss_blocking_scripts(run)
-        if is_at_barrier(run):
-            yield from pass_barrier(run)
-            return
-    elif run.job.script and not is_asynchronous and ledger.next_epoch >= max_epochs(run):
-        yield from drain_rounds(run)
-        yield from offer_next_epoch(run)  # agents finish their epoch before any of them is replaced
-        return
+    if run.job.script is not None:
+        have_scripts_met = yield from run.rounds.synchronize_scripts()
+        if have_scripts_met:
+            return  # Agents may have come or gone meanwhile.
     go_back_if_diverged(run)
     if is_epoch_end_due(run):
         yield from evaluate(run)
@@ -332,63 +307,8 @@ def train_next_block(run: Run) -> Steps:
         yield from run_trial(run, alternative)
     if run.is_interrupted:
         return
-    if run.planning.is_asynchronous:
-        yield from train_asynchronously(run)
-        return
     assert run.planning.plan is not None
-    if run.planning.is_timed:
-        yield from train_timed_round(
-            run,
-            run.planning.plan.shares,
-            unless=lambda: (
-                run.membership.leaving_names
-                or newcomers(run)
-                or is_evaluation_due(run)
-                or is_at_barrier(run)
-                or blocking_scripts(run)
-                or should_probe_links(run)  # A checkpoint may prevent it at the end of each round.
-            ),
-        )
-        return
-    first_round = issue_block(run, run.planning.plan.shares)
-    if first_round < ledger.next_round:
-        yield wait_for_block(run, first_round)
-    else:  # every epoch is issued
-        yield from drain_rounds(run)
-        yield from offer_next_epoch(run)
-
-
-def offer_next_epoch(run: Run) -> Steps:
-    """Have the users' scripts end their epoch, and wait until one starts the next."""
-    progress = run.progress
-    group = run.membership.group
-    if run.job.script is None or run.is_interrupted or run.reached_limit():
-        return
-    data_epoch = progress.ledger.next_epoch  # after a restart, this epoch may be in progress
-    progress.awaited_scripts = set(group.members)
-    run.send_to_group(
-        messages.OfferEpoch(
-            group_version=group.version, data_epoch=data_epoch, epoch_loss=progress.epoch_loss
-        )
-    )
-
-    def can_continue() -> bool:
-        has_started = progress.num_script_epochs > data_epoch
-        return run.is_interrupted or has_started or bool(run.reached_limit() or newcomers(run))
-
-    began_s = run.now_s
-    yield Wait(can_continue, "scripts to start another epoch", lambda: progress.awaited_scripts)
-    if not run.membership.is_aborted:
-        run.note_evaluation(run.now_s - began_s)
-
-
-def train_asynchronously(run: Run) -> Steps:
-    """Keep every agent busy until one of them has finished a round."""
-    wait = keep_members_busy(run)
-    if run.progress.ledger.is_idle:  # every epoch is trained
-        yield from offer_next_epoch(run)
-    else:
-        yield wait
+    yield from run.rounds.train(run.planning.plan.shares)
 
 
 # -- the end -------------------------------------------------------------------------------------
@@ -431,14 +351,12 @@ def save_final_state(run: Run) -> Generator[Wait, None, bool]:
 
 def call_sigterm_handlers(run: Run) -> Steps:
     """Give SIGTERM to the scripts of a stopped run, and a few more steps in which to notice it."""
-    yield from prepare_last_steps(run)
+    yield from run.rounds.prepare_last_steps()
     plan = run.planning.plan
     progress = run.progress
     if plan is None or progress.script_end_reason or not run.send_sigterm():
         return
-    if not (run.planning.is_asynchronous or run.planning.is_timed):
-        issue_block(run, plan.shares)
-        yield from drain_rounds(run)
+    yield from run.rounds.train_last_steps(plan.shares)
 
 
 def finish(run: Run) -> Steps:

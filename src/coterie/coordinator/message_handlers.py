@@ -24,19 +24,11 @@ from coterie.coordinator.failure_text import failure_text
 from coterie.coordinator.main_process import release_output
 from coterie.coordinator.reconnects import handle_heartbeat
 from coterie.coordinator.rounds.compare_weights import record_digest
-from coterie.coordinator.rounds.evaluate_and_save import (
-    find_successor,
-    handle_scores,
-)
+from coterie.coordinator.rounds.evaluate_and_save import find_successor, handle_scores
 from coterie.coordinator.rounds.fill_queues import handle_progress
-from coterie.coordinator.rounds.frozen_weights import (
-    send_withheld_checkpoint,
-)
+from coterie.coordinator.rounds.frozen_weights import send_withheld_checkpoint
 from coterie.coordinator.rounds.receive_files import handle_chunk, handle_offer
-from coterie.coordinator.rounds.survey_links import (
-    handle_links,
-    handle_reachability,
-)
+from coterie.coordinator.rounds.survey_links import handle_links, handle_reachability
 from coterie.coordinator.state.agents import PROBED_FIELDS
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.progress import RunResults
@@ -133,7 +125,8 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
     if member.device is None or name in run.planning.left_out:
         device = _profiled_device(run, name, profile)
         before_s = member.device.step_s(run.job.batch) if member.device else 0.0
-        if run.planning.is_timed and before_s > MIN_RETRY_GAIN * device.step_s(run.job.batch):
+        is_faster = before_s > MIN_RETRY_GAIN * device.step_s(run.job.batch)
+        if is_faster and run.rounds.trains_while_regrouping:
             run.planning.left_out.discard(name)  # As a newcomer, it is considered at once.
         member.step_bytes = profile.fixed_bytes, profile.bytes_per_sample
         member.device = with_memory_share(run, device)

@@ -279,7 +279,7 @@ def _collect_value(
 
 def _handle_epoch_started(run: Run, name: str, data_epoch: int) -> None:
     progress = run.progress
-    if run.planning.is_timed and (run.stop_reason or may_leave_timed(run)):
+    if run.rounds.scripts_meet_at_barriers and (run.stop_reason or may_leave_timed(run)):
         progress.awaited_scripts.discard(name)  # Fixed rounds need all loops at the same step.
     else:
         progress.awaited_scripts.clear()  # the other scripts either start it too or end

@@ -23,7 +23,7 @@ def notices(h):
 
 def test_a_long_run_begins_with_twice_its_batch_and_without_a_notice(harness):
     h = first_plan(harness)
-    assert h.run.planning.is_timed
+    assert h.run.planning.strategy.is_timed
     assert h.run.planning.plan.shares == dict.fromkeys("abc", 2 * BATCH // 3)
     assert not notices(h)
 
@@ -35,7 +35,7 @@ def test_a_long_run_begins_with_twice_its_batch_and_without_a_notice(harness):
 )
 def test_some_jobs_never_get_timed_rounds(harness, settings):
     planning = first_plan(harness, **settings).run.planning
-    assert not planning.is_timed
+    assert not planning.strategy.is_timed
     assert sum(planning.plan.shares.values()) == BATCH
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from coterie.coordinator.coordinator import restore_run
 from coterie.coordinator.rounds import survey_links
+from coterie.coordinator.rounds.protocols.choice import make_rounds
 from coterie.coordinator.state.run_state import Run
 from coterie.transport.control import messages
 
@@ -76,7 +77,7 @@ def test_assumed_links_are_measured_during_training(harness, monkeypatch):
 
 def test_a_restarted_coordinator_knows_which_links_are_assumed(harness):
     h = planned(distant(harness))
-    run = Run(h.run.job, h.run.num_agents)
+    run = Run(h.run.job, h.run.num_agents, make_rounds)
     restore_run(run, h.events)
     assert run.membership.survey.assumed == h.latencies_s.keys() - {AC, BD}
 

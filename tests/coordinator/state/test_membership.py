@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from coterie.coordinator.coordinator import restore_run
+from coterie.coordinator.rounds.protocols.choice import make_rounds
 from coterie.coordinator.state import membership
 from coterie.coordinator.state.run_state import Run
 from coterie.sync.parser import parse
@@ -175,7 +176,7 @@ def test_losing_an_unused_server_aborts_nothing(harness):
 def test_a_restored_run_knows_its_transport(harness):
     h = with_server(cut(harness, "ab", until=ENDLESS).connect())
     h.run_until_sent(messages.Block, to="c")
-    after = Run(h.run.job, 3)
+    after = Run(h.run.job, 3, make_rounds)
     restore_run(after, h.events)
     assert after.membership.server.is_used
     assert after.membership.dial_results[("a", "b")] is False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from coterie.coordinator.rounds.protocols.choice import make_rounds
 from coterie.coordinator.state.run_state import Run
 from coterie.transport.control import messages
 
@@ -22,14 +23,14 @@ def test_progress_follows_the_first_limit(training_run):
 
 
 def test_a_metric_alone_gives_no_progress(job):
-    run = Run(job(until={"accuracy": 0.9}), num_agents=3)
+    run = Run(job(until={"accuracy": 0.9}), num_agents=3, make_rounds=make_rounds)
     assert run.fraction() == 0.0
     run.results.scores = messages.Scores(round=1, metrics={"accuracy": 0.95}, seconds=1.0)
     assert run.reached_limit() == "accuracy 0.95 reached 0.9"
 
 
 def test_a_metric_below_its_value_reaches_nothing(job):
-    run = Run(job(until={"accuracy": 0.9}), num_agents=3)
+    run = Run(job(until={"accuracy": 0.9}), num_agents=3, make_rounds=make_rounds)
     run.results.scores = messages.Scores(
         round=1, metrics={"accuracy": 0.89, "other": 5.0}, seconds=1.0
     )
@@ -54,7 +55,8 @@ def test_devices_have_the_cores_that_were_granted_last(training_run):
 
 @pytest.mark.parametrize(("batch", "sizes"), [(32, (4, 32)), (3, (2, 3)), (8, (2, 8))])
 def test_steps_are_timed_at_two_sizes_up_to_the_whole_batch(job, batch, sizes):
-    assert Run(job(batch=batch), num_agents=3).make_step_probe().batch_sizes == sizes
+    run = Run(job(batch=batch), num_agents=3, make_rounds=make_rounds)
+    assert run.make_step_probe().batch_sizes == sizes
 
 
 def test_messages_to_the_group_reach_connected_members_only(training_run):
@@ -68,11 +70,11 @@ def test_messages_to_the_group_reach_connected_members_only(training_run):
 
 
 def test_only_the_first_failure_is_logged_and_none_after_the_end(job):
-    run = Run(job(), num_agents=3)
+    run = Run(job(), num_agents=3, make_rounds=make_rounds)
     run.fail("one")
     run.fail("two")
     assert (run.failure, run.outbox.events) == ("one", [("error", {"text": "one"})])
-    ended = Run(job(), num_agents=3)
+    ended = Run(job(), num_agents=3, make_rounds=make_rounds)
     ended.is_done = True
     ended.fail("late")
     assert ended.failure == ""

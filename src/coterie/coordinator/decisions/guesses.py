@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from coterie.coordinator.decisions.timed_support import expects_timed_rounds
+from coterie.coordinator.decisions.timed_support import will_tolerate_wrong_estimates
 from coterie.coordinator.set_aside import is_replaceable
 from coterie.coordinator.state.agents import AgentRecord, device_of
 from coterie.coordinator.state.run_state import Run
@@ -44,15 +44,15 @@ def request_profiles(run: Run) -> None:
     due = [n for n, m in members.items() if m.ready and m.device is None and m.probed_s is None]
     if not due or run.is_ending:
         return
-    is_timed = expects_timed_rounds(run)
+    is_tolerant = will_tolerate_wrong_estimates(run)
     are_own_ready = all(name in members and members[name].ready for name in run.own_agents or ())
     examples: dict[tuple[str, bool], AgentRecord | None] = {}
     for name in sorted(due, key=run.is_remote):
         is_undisturbed = run.is_remote(name) or (are_own_ready and run.own_agents is not None)
-        if not (run.measurements.is_probing or (is_timed and is_undisturbed)):
+        if not (run.measurements.is_probing or (is_tolerant and is_undisturbed)):
             continue
         example = None
-        if is_timed and may_guess(run, name):
+        if is_tolerant and may_guess(run, name):
             key = _kind_of(members[name]), joins_alone(run, name)
             example = examples[key] = examples.get(key) or _example_for(run, name)
         if example is None or example.device is not None:
@@ -100,7 +100,7 @@ def _request_profile(run: Run, name: str, example: AgentRecord | None) -> None:
         figures = {"like_bytes": example.step_bytes, "like_sample_s": like.per_sample_s}
         probe = probe.model_copy(update=figures)
     run.outbox.send(name, probe)
-    if run.planning.is_timed:  # One small step will do, since its queue follows its real speed.
+    if run.rounds.tolerates_wrong_estimates:  # One small step will do.
         run.outbox.send(name, messages.EndProbe())
 
 
@@ -151,7 +151,7 @@ def guessed_agents(run: Run) -> list[str]:
 
 def unsafe_guesses(run: Run, decision: Decision) -> list[str]:
     """Return the agents to measure first, because a wrong guess would stall this plan's rounds."""
-    if parse(decision.chosen.strategy).is_timed:
+    if run.rounds_for(parse(decision.chosen.strategy)).tolerates_wrong_estimates:
         return []
     outside = {device.name for device in decision.world.devices} - {*run.membership.group.members}
     return [name for name in guessed_agents(run) if name in outside]
@@ -216,7 +216,8 @@ def _check_transfer(run: Run, expected_s: float) -> None:
     survey = membership.survey
     guessed = sorted(survey.guessed.intersection(membership.group.members))
     is_forming = len(membership.group_acks) < len(membership.group.members)
-    if not (guessed and run.planning.is_timed) or (run.progress.ledger.is_idle and not is_forming):
+    is_transferring = is_forming or not run.progress.ledger.is_idle
+    if not (guessed and is_transferring and run.rounds.tolerates_wrong_estimates):
         survey.waiting_group = None
         return
     if survey.waiting_group != (membership.group.version, is_forming):

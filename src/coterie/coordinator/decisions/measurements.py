@@ -266,7 +266,7 @@ def _exchange_itself_s(run: Run, syncs_s: Sequence[float]) -> float:
 
     The last agent to arrive has the shortest time. Asynchronous agents never wait for each other.
     """
-    return fmean(syncs_s) if run.planning.is_asynchronous else min(syncs_s)
+    return min(syncs_s) if run.rounds.exchanges_together else fmean(syncs_s)
 
 
 def _are_all_timed(membership: GroupMembership, measurements: Measurements) -> bool:
@@ -405,7 +405,7 @@ def _changed_sync_s(run: Run) -> float | None:
     ]
     if len(recent_syncs_s) < max(2, len(timings)) or _is_pipelined(strategy, group.members):
         return None
-    if run.is_data_arriving or run.planning.is_timed:
+    if run.is_data_arriving or run.rounds.measures_own_exchange:
         return None
     if plan is None or strategy is None or not _can_judge_sync_cost(run, strategy):
         return None
@@ -478,7 +478,7 @@ def _expected_sync_s(measurements: Measurements, fixed_s: float, bytes_s: float)
 
 def can_probe_links(run: Run) -> bool:
     """Return whether links may be measured again, which must not happen during a checkpoint."""
-    is_synchronous = len(run.membership.group.members) > 1 and not run.planning.is_asynchronous
+    is_synchronous = len(run.membership.group.members) > 1 and run.rounds.exchanges_together
     is_due = run.now_s >= run.measurements.next_link_probe_s
     is_allowed = is_due and is_synchronous and run.results.is_saved and not run.job.deterministic
     return is_allowed and _uses_links(run) and not run.is_data_arriving

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 
-from coterie.coordinator.decisions.timed_support import expects_timed_rounds
+from coterie.coordinator.decisions.timed_support import will_tolerate_wrong_estimates
 from coterie.coordinator.main_process import required_agent
 from coterie.coordinator.state.run_state import Run
 from coterie.leases import have_distinct_owners
@@ -85,7 +85,7 @@ def update_trust(run: Run) -> str:
     planning = run.planning
     group = run.membership.group
     strategy = planning.strategy
-    if strategy is None or planning.is_asynchronous or run.job.deterministic:
+    if strategy is None or run.job.deterministic or not run.rounds.exchanges_together:
         return ""
     readmitted = [
         name
@@ -145,7 +145,7 @@ def reprobe_left_out(run: Run) -> None:
             wait.until_s = run.now_s + wait.wait_s
             run.outbox.send(name, run.make_step_probe())
             due.add(name)
-    if due and expects_timed_rounds(run):
+    if due and will_tolerate_wrong_estimates(run):
         run.membership.survey.doubted |= _slow_links(run, due)
 
 

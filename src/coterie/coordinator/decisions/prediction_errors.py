@@ -39,7 +39,9 @@ def record_prediction_error(run: Run) -> None:
     measurements = run.measurements
     plan = run.planning.plan
     strategy = run.planning.strategy
-    if plan is None or strategy is None or run.layout is None or run.planning.is_asynchronous:
+    if plan is None or strategy is None or run.layout is None:
+        return
+    if not run.rounds.exchanges_together:  # The group has no common round to compare.
         return
     number = measurements.throughput.decision
     now = measurements.throughput.by_decision[number]

@@ -42,7 +42,6 @@ from coterie.coordinator.decisions.timed_support import (
     allows_timed,
     can_scale_steps,
     kept_strategy,
-    queue_batches,
     suits_script,
     timed_refusal,
     with_fixed_rounds_reason,
@@ -106,9 +105,9 @@ def decide_plan(run: Run, cause: str) -> None:
     if is_fixed or local_steps_obstacle(run):
         decision = without_trade_advice(decision)
     advise_declaration(run, decision)
-    if parse(decision.chosen.strategy).is_timed:
-        shares = dict(queue_batches(run, decision.chosen.shares))
-        decision = replace(decision, chosen=replace(decision.chosen, shares=shares))
+    rounds = run.rounds_for(parse(decision.chosen.strategy))
+    shares = dict(rounds.batch_sizes(decision.chosen.shares))
+    decision = replace(decision, chosen=replace(decision.chosen, shares=shares))
     if run.shares_rollouts and len(decision.chosen.shares) > 1:  # Their samples count in full.
         decision = replace(decision, chosen=replace(decision.chosen, efficiency=1.0))
         if cause == FIRST_CAUSE:
@@ -185,7 +184,7 @@ def _make_decision(run: Run, world: World, cause: str) -> Decision:
     current = planning.strategy
     kept = kept_strategy(run)
     is_exact = run.job.exact or planning.is_unstable
-    if planning.is_timed and not kept and (is_exact or timed_refusal(run)):
+    if current and current.is_timed and not kept and (is_exact or timed_refusal(run)):
         current = None
     if current and not (requested or kept) and has_own_loop(run) and not suits_loop(run, current):
         current = None
@@ -216,7 +215,7 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
     Only the first plan can choose an asynchronous strategy, and the run then keeps it, because the
     server holds the parameters and rounds are committed in any order. See also `kept_strategy`.
     """
-    current = run.planning.strategy if run.planning.is_asynchronous else kept_strategy(run)
+    current = run.planning.strategy if run.rounds.holds_model_on_server else kept_strategy(run)
     assert run.layout is not None
     if current is not None and current.is_timed and (timed := _best_timed(run, world)):
         return replace(timed, number=number, cause=cause)
@@ -516,11 +515,14 @@ def would_gain(run: Run, plan: Option) -> bool:
     assert layout is not None
     assert strategy is not None
     best, _ = assign_owners(run, world, layout, best_option(run, world))
-    group = world if run.planning.is_asynchronous else world.subset(run.membership.group.members)
+    group = world
+    if run.rounds.exchanges_together:  # Each exchange involves exactly the group's members.
+        group = world.subset(run.membership.group.members)
     current = predict(group, layout, strategy, plan.shares)
     is_same_group = (best.strategy, best.shares.keys()) == (current.strategy, plan.shares.keys())
-    if is_same_group and strategy.is_timed:  # Wrong batch sizes hardly show in its speed.
-        batches = queue_batches(run, best.shares)
+    if is_same_group and run.rounds.tolerates_wrong_estimates:
+        # Wrong batch sizes hardly show in the throughput, so compare the sizes themselves.
+        batches = run.rounds.batch_sizes(best.shares)
         ratios = [batches[name] / share for name, share in plan.shares.items()]
         if max(ratios) > MAX_BATCH_ERROR * min(ratios):
             return True
@@ -538,7 +540,7 @@ def would_gain(run: Run, plan: Option) -> bool:
         best_per_s *= cautious_goodput_per_s(best) / best.goodput_per_s
     handover = handover_fraction(run, best.shares)
     # The current agents train while newcomers get the state, as far as their drift allows.
-    if parse(best.strategy).is_timed and not is_drift_binding(world):
+    if run.rounds_for(parse(best.strategy)).trains_while_regrouping and not is_drift_binding(world):
         best_per_s -= min(1.0, handover) * (best_per_s - current_per_s)
     else:
         best_per_s *= 1 - handover

@@ -39,11 +39,12 @@ def suits_loop(run: Run, strategy: Strategy) -> bool:
     if strategy.has_common_steps:
         return has_equal_steps(strategy)
     division = run.batch_division
-    has_whole_batches = strategy.is_timed and strategy.own_batch == run.job.batch
+    has_barriers = run.rounds_for(strategy).scripts_meet_at_barriers
+    has_whole_batches = has_barriers and strategy.own_batch == run.job.batch
     if division and division.cuts == "never" and not has_whole_batches:
         return False
-    # Under timed rounds, barriers give the loops the common weights wherever they need them.
-    return (strategy.is_timed or agrees_after_rounds(strategy)) and not local_steps_obstacle(run)
+    # Barriers give the loops the common weights wherever they need them.
+    return (has_barriers or agrees_after_rounds(strategy)) and not local_steps_obstacle(run)
 
 
 def with_script_reasons(run: Run, decision: Decision) -> Decision:

@@ -23,7 +23,7 @@ def evaluation_players(run: Run) -> tuple[str, ...]:
     """Return the agents that play an evaluation for which training waits. The first one leads."""
     planning = run.planning
     may_lag = planning.strategy is not None and planning.strategy.exchange.quorum
-    is_alone = may_lag or planning.is_asynchronous or planning.is_timed or run.job.deterministic
+    is_alone = may_lag or run.job.deterministic or not run.rounds.pauses_to_evaluate
     return trusted_players(run)[: 1 if is_alone else None]
 
 
@@ -36,7 +36,7 @@ def evaluation_limit_s(run: Run) -> float | None:
 
 def must_end_rollouts(run: Run) -> bool:
     """Return whether unfinished rollouts are given up, because a run or an agent has to stop."""
-    if run.simulator is None or run.planning.is_asynchronous or run.planning.is_timed:
+    if run.simulator is None or not run.rounds.steps_in_lockstep:
         return False
     return bool(_is_stopped(run) or _is_time_up(run) or run.reached_goal())
 

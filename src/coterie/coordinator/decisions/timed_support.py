@@ -56,14 +56,15 @@ def can_scale_steps(run: Run) -> bool:
     return all(each.ready.can_scale_steps for each in run.membership.members.values() if each.ready)
 
 
-def expects_timed_rounds(run: Run) -> bool:
-    """Return whether a group would use timed rounds, in which a wrong estimate stops nobody."""
+def will_tolerate_wrong_estimates(run: Run) -> bool:
+    """Return whether a group would use rounds in which a wrong estimate stops nobody."""
     job = run.job
     planning = run.planning
     if planning.requested_strategy is not None:
-        return planning.requested_strategy.is_timed
+        return run.rounds_for(planning.requested_strategy).tolerates_wrong_estimates
     if planning.plan is not None and len(planning.plan.shares) > 1:
-        return planning.is_timed
+        return run.rounds.tolerates_wrong_estimates
+    # No group has a plan yet, so predict whether `auto` will choose timed rounds.
     if run.layout is None or job.exact or job.deterministic or job.script is not None:
         return False
     epoch_steps = run.progress.ledger.num_train / job.batch
@@ -83,18 +84,23 @@ def kept_strategy(run: Run) -> Strategy | None:
     is_new = run.progress.passed_barrier < 0  # This coordinator has not ended timed rounds.
     text = run.progress.issued_strategy if run.has_begun else ""
     saved = run.resume.meta if run.resume and is_new else {}
-    if ledger.next_round <= saved.get("round", -1) + 1 and not _is_timed(text):
+    if ledger.next_round <= saved.get("round", -1) + 1 and not _has_barriers(run, text):
         text = str(saved.get("strategy", ""))
-    if _is_timed(text):
-        return planning.strategy if planning.is_timed else parse(text)
+    had_barriers = _has_barriers(run, text)
+    if not run.rounds.scripts_meet_at_barriers:
+        return parse(text) if had_barriers else None
     # The log that a restarted coordinator reads lacks the first timed round until that has ended.
     is_ahead = furthest_position(run) > (ledger.num_steps, False)
-    return planning.strategy if is_new and planning.is_timed and is_ahead else None
+    if had_barriers or (is_new and is_ahead):
+        return planning.strategy
+    return None
 
 
 def suits_script(run: Run, strategy: Strategy) -> bool:
     """Return whether the script's loop can train with the batch size of this strategy."""
-    barriers = script_barriers(run) if strategy.is_timed else None
+    if not run.rounds_for(strategy).scripts_meet_at_barriers:
+        return True
+    barriers = script_barriers(run)
     if barriers is None or strategy.own_batch == run.job.batch:
         return True
     return not barriers.is_hand_written and strategy.own_batch < run.job.batch
@@ -128,8 +134,10 @@ def with_fixed_rounds_reason(run: Run, decision: Decision) -> Decision:
     return decision
 
 
-def _is_timed(text: str) -> bool:
-    return text.startswith("chain") and parse(text).is_timed
+def _has_barriers(run: Run, strategy_text: str) -> bool:
+    if not strategy_text.startswith("chain"):  # No round has been issued or saved.
+        return False
+    return run.rounds_for(parse(strategy_text)).scripts_meet_at_barriers
 
 
 def _script_obstacle(run: Run, barriers: ScriptBarriers) -> str:

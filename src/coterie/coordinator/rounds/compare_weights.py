@@ -20,7 +20,7 @@ def is_check_due(run: Run) -> bool:
     members = run.membership.group.members
     cost_s = max((checks.costs_s.get(name, 0.0) for name in members), default=0.0)
     is_due = run.now_s >= checks.requested_s + pause_after_s(cost_s)
-    return is_due and len(members) > 1 and not run.planning.is_asynchronous
+    return is_due and len(members) > 1 and run.rounds.exchanges_together
 
 
 def may_round_differently(run: Run) -> bool:

@@ -19,8 +19,7 @@ def hold_rounds(run: Run) -> None:
     progress = run.progress
     if run.job.script is None or run.stop_reason != INTERRUPTED or progress.block_cut:
         return
-    has_blocks = not (run.planning.is_asynchronous or run.planning.is_timed)
-    if has_blocks and not (progress.ledger.is_idle or run.membership.is_aborted):
+    if not (progress.ledger.is_idle or run.membership.is_aborted):
         version = run.membership.group.version
         progress.block_cut = BlockCut(version, progress.ledger.next_round - 1)
         run.send_to_group(messages.HoldRounds(group_version=version))

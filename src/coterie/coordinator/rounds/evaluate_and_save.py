@@ -6,30 +6,20 @@ stays in the coordinator's memory until it is needed. Steps since the copy are t
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from coterie.config.best_metric import best_metric_of
 from coterie.config.language_model import LanguageModelSpec
 from coterie.coordinator.decisions.measurements import update_estimates
-from coterie.coordinator.decisions.replanning import check_plan
 from coterie.coordinator.decisions.simulators import (
     evaluation_limit_s,
     evaluation_players,
     has_adaptive_evaluation,
 )
+from coterie.coordinator.rounds.commit_queues import commit_and_close
 from coterie.coordinator.rounds.frozen_weights import send_files
-from coterie.coordinator.rounds.schedule import (
-    drain_rounds,
-    group_world,
-    keep_members_busy,
-    missing_reports,
-    request_reports,
-    train_for,
-    wanted_weights,
-)
-from coterie.coordinator.rounds.timed_rounds import commit_and_close, train_timed_for
+from coterie.coordinator.rounds.schedule import drain_rounds, group_world, wanted_weights
 from coterie.coordinator.state.agents import Liveness
 from coterie.coordinator.state.progress import AwaitedBest, PartialCheckpoint
 from coterie.coordinator.state.run_report import log_final
@@ -82,7 +72,7 @@ def run_comparisons(run: Run) -> Steps:
 
 def _learn_from_reports(run: Run) -> Steps:
     """Update the estimates from all agents' reports, before the batch sizes change."""
-    yield from _await_reports(run)
+    yield from run.rounds.wait_for_losses()
     if not run.is_interrupted:
         update_estimates(run)
     run.measurements.member_timings.clear()
@@ -119,8 +109,8 @@ def measure_equal_shares(run: Run) -> Steps:
     """Train with equal shares for a while, at the pace of the slowest agent."""
     assert run.planning.strategy is not None
     run.measurements.throughput.begin("equal", 0)
-    train = train_timed_for if run.planning.is_timed else train_for
-    yield from train(run, equal_shares_for(group_world(run), run.planning.strategy), COMPARISON_S)
+    shares = equal_shares_for(group_world(run), run.planning.strategy)
+    yield from run.rounds.train_for(shares, COMPARISON_S)
     flow = run.measurements.throughput.by_arm["equal"]
     run.outbox.log(events.Baseline(arm="equal", per_s=flow.samples_per_s, seconds=flow.seconds))
 
@@ -139,9 +129,8 @@ def is_evaluation_due(run: Run) -> bool:
         return False
     if run.simulator:  # Its evaluations follow the steps of training.
         return False
-    num_scored = run.results.num_scored_samples or 0
-    if run.planning.is_timed and run.progress.ledger.num_samples == num_scored:
-        return False  # The global model has not changed.
+    if run.rounds.is_model_unchanged():
+        return False
     since_s = run.now_s - run.results.last_scored_s
     if since_s < EVALUATION_INTERVAL_S:
         return False
@@ -176,35 +165,18 @@ def is_score_due_after(run: Run, num_epochs: int) -> bool:
 def is_epoch_end_due(run: Run) -> bool:
     """Return whether agents must finish an epoch, to be evaluated, before the next one."""
     ledger = run.progress.ledger
-    if run.job.script is not None or run.planning.is_asynchronous or ledger.is_idle:
+    if run.job.script is not None or ledger.is_idle or not run.rounds.evaluates_after_rounds:
         return False
     is_new_epoch = ledger.next_epoch not in ledger.free
     return is_new_epoch and is_score_due_after(run, ledger.next_epoch)
 
 
-def evaluate(run: Run, trains_on: bool = False) -> Steps:
-    """Evaluate the model. With `trains_on`, one agent does so while the others keep training.
-
-    Otherwise all wait for the result. To shorten that wait, the request is queued behind the
-    issued rounds, and the plan is checked during the evaluation.
-    """
+def evaluate(run: Run, may_train: bool = False) -> Steps:
+    """Evaluate the model. With `may_train`, the protocol may issue more rounds meanwhile."""
     if run.membership.is_aborted or not run.membership.group.members:
         return
-    rounds_wait = None if run.planning.is_asynchronous else request_reports(run)
-    scores_wait = _request_scores(run)
     num_samples = run.progress.ledger.num_samples
-    is_done = scores_wait.condition
-    if rounds_wait is not None:
-        yield rounds_wait
-        last_round = run.progress.ledger.committed
-        yield replace(
-            scores_wait, condition=lambda: is_done() or not missing_reports(run, last_round)
-        )
-        if not (is_done() or run.is_interrupted or run.reached_limit()):
-            check_plan(run)
-    while trains_on and not (run.is_interrupted or is_done()):
-        yield keep_members_busy(run, is_done)
-    yield scores_wait
+    yield from run.rounds.evaluate(partial(_request_scores, run), may_train)
     run.results.awaited_evaluation = None
     if not run.membership.is_aborted:
         run.results.last_scored_s = run.now_s
@@ -219,8 +191,9 @@ def _request_scores(run: Run) -> Wait:
     evaluator = min(d.name for d in world.devices) if run.job.deterministic else fastest
     results = run.results
     old_scores = run.results.scores
-    # Rounds of asynchronous members cannot be compared.
-    min_round = 0 if run.planning.is_asynchronous else run.progress.ledger.next_round - 1
+    min_round = 0
+    if run.rounds.commits_in_order:  # Scores of an earlier round answer an earlier request.
+        min_round = run.progress.ledger.next_round - 1
     task = run.job.task
     has_start = isinstance(task, LanguageModelSpec) and task.evaluates_start and task.lora
     order = messages.Evaluate(
@@ -377,7 +350,7 @@ def _saving_members(run: Run, sender: str) -> list[str]:
     ready = agent.ready if (agent := run.membership.members.get(sender)) else None
     is_plain = ready and not (ready.needs_closure or ready.fixed_rounds or ready.sources)
     has_own_loops = run.job.script is not None and not run.progress.script_end_reason
-    is_free = run.job.strategy == "auto" and not (has_own_loops or run.planning.is_asynchronous)
+    is_free = run.job.strategy == "auto" and run.rounds.exchanges_together and not has_own_loops
     differs = strategy and strategy.has_local_steps and strategy.worker_grouping is None
     is_shared = differs and strategy and strategy.exchange.has_consensus
     is_costly = has_large_state(run) or estimate_copy_cost(run).send_s > MAX_UPLOAD_S
@@ -422,7 +395,7 @@ def end_epoch(run: Run) -> Steps:
     ledger = run.progress.ledger
     progress = run.progress
     yield from drain_rounds(run)
-    yield from _await_reports(run)
+    yield from run.rounds.wait_for_losses()
     if run.is_interrupted or not run.is_epoch_end_awaited:
         return  # a lost agent has freed samples of this epoch
     scores = run.results.scores
@@ -436,18 +409,8 @@ def end_epoch(run: Run) -> Steps:
 def take_last_loss(run: Run) -> Steps:
     """Collect the last epoch's loss at the end of the run, when all rounds are done."""
     if run.is_epoch_end_awaited and not run.is_interrupted:
-        yield from _await_reports(run)
+        yield from run.rounds.wait_for_losses()
         run.progress.take_epoch_loss(run.progress.ledger.next_epoch - 1)
-
-
-def _await_reports(run: Run) -> Steps:
-    """Wait until every agent that trained has reported its losses."""
-    if run.planning.is_asynchronous:
-        return  # each round belongs to one agent, which has already reported it
-    missing = partial(missing_reports, run, run.progress.ledger.committed)
-    yield Wait(
-        lambda: run.is_interrupted or not missing(), "agents to report an epoch's losses", missing
-    )
 
 
 def can_best_wait(run: Run) -> bool:
@@ -457,7 +420,7 @@ def can_best_wait(run: Run) -> bool:
     cannot wait, because they would take memory meanwhile, and frozen ones would be sent twice.
     """
     is_copied = run.results.standby_copy is not None and bool(run.planning.left_out)
-    return is_copied and not (has_large_weights(run) or run.planning.is_asynchronous)
+    return is_copied and not (has_large_weights(run) or run.rounds.holds_model_on_server)
 
 
 def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
@@ -475,11 +438,7 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
     results.scores = scores
     results.evaluator = name
     results.has_lost_best = False
-    if run.planning.is_timed:  # The other agents have trained meanwhile.
-        fraction = (1 + len(scores.helpers)) / len(run.membership.group.members)
-        run.note_evaluation(fraction * scores.seconds)
-    elif not run.planning.is_asynchronous and scores.snapshot_steps is None:
-        run.note_evaluation(scores.seconds)
+    run.rounds.record_evaluation(scores)
     figures = scores.model_dump(include={"round", "metrics", "seconds"})
     figures |= scores.model_dump(include={"helpers", "alone_s"}) if scores.helpers else {}
     results.baseline = scores.baseline or results.baseline

@@ -41,7 +41,7 @@ def fetch_frozen_nearby(run: Run) -> None:
     holders = [name for name in nearby if membership.members[name].frozen_digest]
     are_members_remote = set(nearby).isdisjoint(membership.group.members)
     is_lacking = results.frozen_file is None and results.frozen_sender is None
-    if holders and are_members_remote and is_lacking and not membership.group.is_asynchronous:
+    if holders and are_members_remote and is_lacking and not run.rounds.holds_model_on_server:
         results.frozen_sender = holders[0]
         version = membership.group.version
         request = messages.SendState(

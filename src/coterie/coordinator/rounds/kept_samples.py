@@ -68,7 +68,9 @@ def plan_kept_samples(
     _follow_transfers(run, chunks)
     plan = KeptPlan(shares, chunks, spans)
     is_known = shares.keys() == {device.name for device in devices}
-    if run.planning.is_asynchronous or not is_known:  # Asynchronous agents wait for nobody.
+    if not is_known:
+        return plan
+    if not run.rounds.exchanges_together:  # An agent that awaits its samples delays no other.
         return plan
     return _limit_to_arrivals(run, plan, num_steps, devices)
 
@@ -79,7 +81,7 @@ def assign_kept_chunks(run: Run) -> list[str]:
     ledger = run.progress.ledger
     assert plan is not None
     assert strategy is not None
-    all_shares = _timed_sample_shares(run, plan.shares) if strategy.is_timed else plan.shares
+    all_shares = run.rounds.sample_shares(plan.shares)
     shares = {name: share for name, share in all_shares.items() if run.keeps_samples(name)}
     if not any(shares.values()) or not steps_on_own_gradients(strategy):
         return []
@@ -184,16 +186,6 @@ def deal_block(run: Run, block: LeasedBlock, plan: KeptPlan) -> LeasedBlock:
 
 
 # -- timed rounds ---------------------------------------------------------------------------------
-
-
-def _timed_sample_shares(run: Run, batches: Mapping[str, int]) -> dict[str, int]:
-    """Return the agents' parts of the samples, which follow their speeds and not their batches."""
-    speeds = {}
-    for name in sorted(batches.keys() & run.membership.members.keys()):
-        if (device := run.membership.members[name].device) is not None:
-            speeds[name] = device.samples_per_s(batches[name])
-    total_per_s = sum(speeds.values())
-    return {name: math.ceil(1000 * speed / total_per_s) for name, speed in speeds.items()}
 
 
 def send_chunks(run: Run, name: str) -> None:

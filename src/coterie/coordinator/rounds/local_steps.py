@@ -33,7 +33,7 @@ def end_round_at(run: Run, last_step: int) -> None:
     """Have restarted scripts synchronise after their last step, or raise TrainingError."""
     strategy = run.planning.strategy
     assert strategy is not None
-    is_possible = last_step and agrees_after_rounds(strategy) and not strategy.is_timed
+    is_possible = last_step and agrees_after_rounds(strategy) and run.rounds.steps_in_lockstep
     if not is_possible or run.progress.last_script_step == last_step:
         raise TrainingError(UNSHARED_END_ERROR.format(strategy=strategy))
     run.outbox.log(events.Agreed(key=LAST_STEP_KEY, value=str(last_step)))
@@ -79,6 +79,7 @@ def has_lost_local_steps(run: Run) -> bool:
         return False
     strategy = parse(text)
     counts = any(each.ready and each.ready.counts_steps for each in run.membership.members.values())
-    is_fixed = strategy.has_local_steps and not strategy.is_timed
+    if not strategy.has_local_steps or run.rounds_for(strategy).scripts_meet_at_barriers:
+        return False
     is_free = counts or not run.planning.requested_strategy
-    return is_fixed and is_free and not is_between_steps(run)
+    return is_free and not is_between_steps(run)

@@ -41,9 +41,9 @@ def move_if_due(run: Run) -> Steps:
     job = run.job
     ledger = run.progress.ledger
     is_fixed = job.deterministic or job.agents.use_all or run.needs_stable_shares
-    if job.script is None or is_fixed or run.is_interrupted or run.planning.is_asynchronous:
+    if job.script is None or is_fixed or run.is_interrupted:
         return
-    if run.planning.is_timed:
+    if not run.rounds.steps_in_lockstep:
         return  # The scripts are at different steps.
     if run.planning.strategy and run.planning.strategy.exchange.required_members() > 1:
         return  # A robust rule shows that joined machines are not trusted.

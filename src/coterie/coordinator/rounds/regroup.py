@@ -17,17 +17,11 @@ from coterie.coordinator.decisions.preferences import MIN_CHANGE_GAIN
 from coterie.coordinator.decisions.replanning import decide_plan, would_gain
 from coterie.coordinator.decisions.simulators import must_end_rollouts
 from coterie.coordinator.main_process import follow_group, lost_main_state, resting_agents
+from coterie.coordinator.rounds.commit_queues import follow_new_group
 from coterie.coordinator.rounds.evaluate_and_save import continue_from_copy
 from coterie.coordinator.rounds.frozen_weights import fetch_frozen_nearby
-from coterie.coordinator.rounds.local_steps import has_lost_local_steps, rule_out_local_steps
-from coterie.coordinator.rounds.schedule import drain_rounds, reissue_async_rounds
+from coterie.coordinator.rounds.schedule import drain_rounds
 from coterie.coordinator.rounds.survey_links import survey_group_again
-from coterie.coordinator.rounds.timed_rounds import (
-    close_queues,
-    commit_and_close,
-    follow_new_group,
-    open_queues,
-)
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import ROUTINE_PROBE_INTERVAL_S, SYNC_COST_PRIOR
 from coterie.coordinator.state.run_report import log_final, log_ledger
@@ -40,7 +34,6 @@ from coterie.transport.control import group_changes, messages
 from coterie.transport.control.messages import SERVER
 
 SERVER_TIMEOUT_S = 60.0  # limit for a replacement server to start
-MAX_HARMLESS_SILENCE_S = 7.0  # the control connection closes after 8 s, which loses messages
 
 
 def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
@@ -51,10 +44,7 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
     if not present:
         reason = "All agents that had the trained model have failed or left."
         fall_back_to_checkpoint(run, run.final_failure or reason)
-    # With local steps, the agents' optimizer states diverge.
-    must_sync = run.planning.needs_equal_optimizers(run.layout) and not (
-        membership.has_equal_optimizers or at_once
-    )
+    must_sync = not at_once and _must_sync_optimizers(run)
     _note_holders(run, present)
     if run.has_begun:
         run.progress.late_members |= set(present) - set(membership.group.members)
@@ -70,7 +60,9 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
     version = membership.group.version
     membership.recovered_version = version if at_once else membership.recovered_version
     run.outbox.log(events.Group(number=version, members=present, by_star=membership.server.is_used))
-    awaited = {SERVER} if run.planning.is_asynchronous else set(present)
+    awaited = set(present)
+    if run.rounds.holds_model_on_server:  # Each agent gets the parameters when it is ready.
+        awaited = {SERVER}
     yield Wait(
         lambda: membership.is_aborted or membership.group_acks.keys() >= awaited,
         "agents to join the group",
@@ -83,6 +75,18 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
         if reason := lost_main_state(run):
             restart_scripts(run, reason)
         follow_group(run)
+
+
+def _must_sync_optimizers(run: Run) -> bool:
+    """Return whether the optimizers differ after local steps, but must step on one gradient."""
+    planning = run.planning
+    strategy = planning.strategy or planning.requested_strategy
+    if strategy is None or run.layout is None or run.membership.has_equal_optimizers:
+        return False
+    if strategy.has_local_steps or not run.rounds.exchanges_together:
+        return False
+    shares_all = bool(planning.task_parts) or strategy.narrowed(run.layout) == run.layout
+    return shares_all and strategy.exchange.has_consensus
 
 
 def _announce_group(run: Run, previous: messages.Membership) -> None:
@@ -147,7 +151,7 @@ def _next_group(
     server = membership.server.hello if membership.server.is_used else None
     hellos = [membership.members[name].hello for name in members]
     strategy_text = run.progress.issued_strategy
-    if run.planning.is_asynchronous:  # agents need it to pull before the first block
+    if run.rounds.holds_model_on_server:  # Agents need it to pull before the first block.
         strategy_text = repr(run.planning.strategy)
     return messages.Membership(
         version=membership.group.version + 1,
@@ -155,7 +159,7 @@ def _next_group(
         contacts=tuple(hello.endpoint for hello in hellos),
         devices=tuple(hello.device for hello in hellos),
         server_address=server.endpoint if server else "",
-        is_asynchronous=run.planning.is_asynchronous,
+        is_asynchronous=run.rounds.holds_model_on_server,
         names=layout.names if server and layout else (),
         shapes=layout.shapes if server and layout else (),
         strategy=strategy_text if server else "",
@@ -214,7 +218,7 @@ def recover_group(run: Run) -> Steps:
     run.progress.begin_recovery(_usual_round_s(run))
     run.results.partial_checkpoint = None  # members drop requests of an aborted group
     # The first plan may have just chosen a server.
-    membership.server.is_used |= run.planning.is_asynchronous
+    membership.server.is_used |= run.rounds.holds_model_on_server
     yield from wait_for_server(run)
     survivors = [name for name in membership.group.members if name in membership.up_to_date]
     is_takeover = not survivors
@@ -225,34 +229,12 @@ def recover_group(run: Run) -> Steps:
     yield from form_group(run, survivors, at_once=True)
     if membership.is_aborted:
         return
-    if membership.group.is_asynchronous:
-        ledger.release_members(old_members - set(membership.group.members))
-        reissue_async_rounds(run)
-    else:
-        ack = next(ack for name, ack in membership.group_acks.items() if name != SERVER)
-        if is_takeover and ack.round < ledger.committed:
-            fall_back_to_checkpoint(run, "The copy of the model was lost on the network")
-        if any(each.timed and number <= ack.round for number, each in ledger.issued.items()):
-            fall_back_to_checkpoint(run, "All reports of the last round were lost")
-        if is_takeover or ack.round < ledger.committed:  # The queues lack the undone samples.
-            close_queues(run, run.progress.queues.by_agent)
-        ledger.roll_back(ack.round, ack.last_valid_round, membership.group.members)
-        if has_lost_local_steps(run):
-            _repeat_local_steps(run)
-        if run.job.script is not None and run.results.has_lost_best:  # Only it can score again.
-            restart_scripts(run, "An agent was lost before it had sent its best weights.")
-        follow_new_group(run)
+    run.rounds.recover(old_members, is_takeover)
     log_ledger(run)
     reason = _take_abort_reason(membership, old_members - membership.members.keys())
     if run.simulator and run.reached_limit() and old_members == set(survivors) and ledger.is_idle:
         return  # Only the last rollout was given up.
     yield from replan(run, reason)
-
-
-def _repeat_local_steps(run: Run) -> NoReturn:
-    if run.progress.has_script_raised:  # Common steps show whether all agents raise the exception.
-        rule_out_local_steps(run, "the script has raised an exception during local steps")
-    fall_back_to_checkpoint(run, "An agent was lost with local steps that the scripts have counted")
 
 
 def _usual_round_s(run: Run) -> float:
@@ -345,7 +327,7 @@ def _is_too_late(run: Run, arriving: list[str]) -> bool:
     """Return whether newcomers would not make up for the time that their state takes to send."""
     job, plan = run.job, run.planning.plan
     is_free = job.strategy == "auto" and not (job.agents.use_all or job.deterministic)
-    max_fraction = 1.0 if run.planning.is_timed else MIN_CHANGE_GAIN  # Timed rounds do not pause.
+    max_fraction = 1.0 if run.rounds.trains_while_regrouping else MIN_CHANGE_GAIN
     is_costly = has_large_state(run) and handover_fraction(run, arriving) > max_fraction
     if plan and is_free and is_costly and not run.planning.waiting_reason:
         with suppress(JobError):  # Replanning rejects newcomers that make a plan impossible.
@@ -394,14 +376,12 @@ def match_group_to_plan(run: Run) -> Steps:
     planning = run.planning
     while planning.plan and not run.is_interrupted:
         shares = planning.plan.shares
-        if planning.is_timed:  # The holders of the model train while the group is formed.
-            yield from open_queues(run, shares)
-        else:
-            yield from commit_and_close(run)
+        yield from run.rounds.prepare_plan(shares)
         if membership.is_aborted or run.stop_reason:
             return
         keeps_transport = membership.server.is_used == needs_server(run, shares.keys())
-        is_idle = planning.is_asynchronous or run.progress.ledger.is_idle
+        # A round that belongs to one agent does not depend on the rest of the group.
+        is_idle = run.progress.ledger.is_idle or not run.rounds.exchanges_together
         if keeps_transport and _fits_plan(run, is_idle):
             return
         if not is_idle and (membership.server.is_used or not keeps_transport):
@@ -411,7 +391,7 @@ def match_group_to_plan(run: Run) -> Steps:
         wanted = sorted(shares, key=lambda m: (m not in holders, m))
         if run.job.script is not None:  # the first script saves, so it must have missed the least
             wanted.sort(key=[*holders, *wanted].index)
-        if not planning.is_asynchronous and membership.up_to_date.isdisjoint(wanted):
+        if membership.up_to_date.isdisjoint(wanted) and not run.rounds.holds_model_on_server:
             wanted = [*holders, *wanted]  # the holders must pass on the parameters first
         yield from choose_transport(run, wanted)
         if not membership.is_aborted:
@@ -425,38 +405,13 @@ def _fits_plan(run: Run, is_idle: bool) -> bool:
     membership = run.membership
     planning = run.planning
     assert planning.plan is not None
-    must_sync = planning.needs_equal_optimizers(run.layout) and not membership.has_equal_optimizers
     has_same_strategy = run.progress.issued_strategy == repr(planning.strategy)
     return (
         set(membership.group.members) == planning.plan.shares.keys()
-        and membership.group.is_asynchronous == planning.is_asynchronous
-        and not must_sync
+        and membership.group.is_asynchronous == run.rounds.holds_model_on_server
+        and not _must_sync_optimizers(run)
         and (is_idle or has_same_strategy or not membership.server.is_used)
     )
-
-
-def is_silence_harmless(run: Run, name: str, silence_s: float) -> bool:
-    """Return whether a silent agent may keep its work, because nobody is waiting for it.
-
-    Suspecting the agent would discard its rounds and force it to download the parameters again.
-    Under timed rounds, the others train from their queues meanwhile. If a server merges fragments,
-    they have work for one cycle.
-    """
-    plan = run.planning.plan
-    strategy = run.planning.strategy
-    membership = run.membership
-    if run.planning.is_timed:
-        queues = run.progress.queues
-        num_own = queues.by_agent[name].num_waiting if name in queues.by_agent else 0
-        do_others_train = queues.num_waiting > num_own and not queues.is_closing
-        has_broken_link = membership.abort_reported_at_s is not None
-        return do_others_train and not has_broken_link and silence_s <= MAX_HARMLESS_SILENCE_S
-    if plan is None or strategy is None or not strategy.exchange.merges_fragments:
-        return False
-    if silence_s > min(MAX_HARMLESS_SILENCE_S, strategy.num_fragments * plan.round_s):
-        return False
-    others = set(membership.group.members) - {name}
-    return SERVER in membership.group_acks and all(map(run.progress.ledger.has_leases, others))
 
 
 def needs_server(run: Run, names: Collection[str]) -> bool:

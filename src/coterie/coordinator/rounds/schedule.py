@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Mapping
 
 from coterie.config.best_metric import WantedWeights, best_metric_of
@@ -117,19 +116,20 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
 
 
 def wanted_weights(run: Run) -> WantedWeights:
-    """Describe the weights that an agent should send after it has evaluated them.
-
-    A synchronous agent evaluates after the issued rounds, and an asynchronous one at once.
-    """
+    """Describe the weights that an agent should send after it has evaluated them."""
     ledger = run.progress.ledger
     results = run.results
     awaited = results.awaited_best
-    is_now = run.planning.is_asynchronous
-    num_epochs = ledger.num_epochs_learned if is_now else ledger.num_epochs_issued
+    if run.rounds.evaluates_after_rounds:
+        num_steps = ledger.num_issued_steps
+        num_epochs = ledger.num_epochs_issued
+    else:
+        num_steps = ledger.num_steps
+        num_epochs = ledger.num_epochs_learned
     return WantedWeights(
         best=best_metric_of(run.job.best, run.job.task.scores if run.job.task else ()),
         known_value=results.best_value if awaited is None else awaited.value,
-        num_steps=ledger.num_steps if is_now else ledger.num_issued_steps,
+        num_steps=num_steps,
         num_epochs=num_epochs if run.simulator else round(num_epochs, 3),
     )
 
@@ -202,7 +202,7 @@ def _round_steps(run: Run) -> int:
     assert plan is not None
     assert strategy is not None
     num_steps = strategy.steps_per_sync
-    is_spread = run.planning.is_asynchronous or strategy.overlap or strategy.num_fragments > 1
+    is_spread = strategy.overlap or strategy.num_fragments > 1 or not run.rounds.exchanges_together
     models = (members[name].step_time_model for name in plan.shares if name in members)
     if run.planning.requested_strategy or is_spread or all(models):
         return num_steps
@@ -229,7 +229,7 @@ def _lease(
     log_ledger_if_due(run)
     batch = common_batch(run)
     parts = parts_for_shares(run, shares)
-    is_whole = sum(shares.values()) == run.job.batch and not run.planning.is_asynchronous
+    is_whole = sum(shares.values()) == run.job.batch and run.rounds.exchanges_together
     follows_loader = run.job.script is not None and run.job.script.order == "loader"
     if follows_loader and is_whole and batch is None and min_samples > 1:
         return ledger.lease_batches(shares, num_steps, num_rounds, max_epochs(run))
@@ -286,7 +286,7 @@ def _report_round(run: Run, first_round: int, last_round: int) -> int:
 def _lookahead_s(run: Run) -> float:
     """Return how early the next block is issued, which is longer if reports can be delayed."""
     planning = run.planning
-    if planning.is_asynchronous:
+    if not run.rounds.exchanges_together:  # A late report delays no other agent.
         return LOOKAHEAD_S
     is_alone = bool(planning.left_out) and len(run.membership.group.members) == 1
     return max(ALONE_LOOKAHEAD_S if is_alone else LOOKAHEAD_S, planning.report_delay_s)
@@ -301,7 +301,7 @@ def wait_for_block(run: Run, first_round: int) -> Wait:
     )
 
 
-def train_for(run: Run, shares: Mapping[str, int], seconds: float) -> Steps:
+def train_blocks_for(run: Run, shares: Mapping[str, int], seconds: float) -> Steps:
     """Train with the given shares for a while, and wait until those rounds are committed."""
     ledger = run.progress.ledger
     began_s = run.now_s
@@ -311,8 +311,9 @@ def train_for(run: Run, shares: Mapping[str, int], seconds: float) -> Steps:
         """Count the rounds that are still queued, since each may take longer than `seconds`."""
         num_done = ledger.committed - num_before
         num_issued = ledger.next_round - 1 - num_before
-        is_timed = num_done > 0 and num_issued > 1  # The first round is not timed.
-        return is_timed and (run.now_s - began_s) * num_issued / num_done >= seconds
+        if num_done <= 0 or num_issued <= 1:  # The first round is not timed.
+            return False
+        return (run.now_s - began_s) * num_issued / num_done >= seconds
 
     while not (is_enough_issued() or run.is_interrupted or run.reached_limit()):
         if run.membership.leaving_names:
@@ -326,16 +327,13 @@ def train_for(run: Run, shares: Mapping[str, int], seconds: float) -> Steps:
 
 def drain_rounds(run: Run) -> Steps:
     """Wait until every issued round is committed."""
-    yield request_reports(run)
+    run.rounds.request_reports()
+    yield wait_for_issued_rounds(run)
 
 
-def request_reports(run: Run) -> Wait:
-    """Ask the agents to report the end of their blocks, and return a wait for those reports."""
-    group = run.membership.group
+def wait_for_issued_rounds(run: Run) -> Wait:
+    """Return a wait that ends when every issued round is committed."""
     ledger = run.progress.ledger
-    for name in () if run.planning.is_asynchronous else group.members:
-        if name in run.membership.members:
-            run.outbox.send(name, messages.FinishSync(group_version=group.version))
     return _wait_for_rounds(
         run, lambda: run.membership.is_aborted or ledger.is_idle, ledger.next_round - 1
     )
@@ -381,59 +379,3 @@ def group_world(run: Run) -> World:
     assert layout is not None
     world = world_for(run.world.subset(run.membership.group.members), strategy)
     return with_strategy_memory(world, profile_of(strategy, layout))
-
-
-def issue_async_rounds(run: Run) -> None:
-    """Issue blocks until each agent of an asynchronous run has enough rounds queued.
-
-    An agent needs one round to train on, and one for each fragment whose push may still be pending.
-    """
-    plan = run.planning.plan
-    strategy = run.planning.strategy
-    ledger = run.progress.ledger
-    assert plan is not None
-    assert strategy is not None
-    present = run.membership.members.keys() & set(run.membership.group.members)
-    num_left = Counter(name for issued in ledger.issued.values() for name in issued.leases)
-    # Round-robin, so all share the last samples.
-    for wanted in range(1, strategy.num_fragments + 2):
-        for name, share in plan.shares.items():
-            if name in present and num_left[name] < wanted:
-                first_round = issue_block(run, {name: share})
-                num_left[name] += ledger.next_round - first_round
-
-
-def keep_members_busy(run: Run, is_done: Callable[[], bool] = lambda: False) -> Wait:
-    """Issue asynchronous rounds, and return a wait for a finished round or for `is_done`."""
-    ledger = run.progress.ledger
-    if not run.reached_limit():
-        issue_async_rounds(run)
-    num_issued = len(ledger.issued)
-    return Wait(
-        lambda: run.is_interrupted or len(ledger.issued) < num_issued or is_done(),
-        "an agent to finish a round",
-        lambda: {name for issued in ledger.issued.values() for name in issued.leases},
-        expected_s=STUCK_ROUNDS * expected_round_s(run),
-        is_group_work=True,
-    )
-
-
-def reissue_async_rounds(run: Run) -> None:
-    """Send unfinished rounds again, because the agents may not have received them."""
-    for number, issued in run.progress.ledger.issued.items():
-        for name, lease in issued.leases.items():
-            if lease.num_samples:
-                block = messages.Block(
-                    term=run.membership.group.version,
-                    first_round=number,
-                    data_epoch=issued.data_epoch,
-                    spans=lease.spans,
-                    shares={name: lease.num_samples},
-                    every=1,
-                    strategy=repr(run.planning.strategy),
-                    batch=lease.batch,
-                    epoch_loss=run.progress.epoch_loss,
-                    epoch_scores=run.epoch_scores,
-                    anchor_epoch=run.progress.ledger.anchor_epoch,
-                )
-                run.send_to_group(block)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from dataclasses import replace
 
 from coterie.coordinator.decisions.replanning import decide_plan
 from coterie.coordinator.decisions.script_steps import (
@@ -15,19 +14,15 @@ from coterie.coordinator.decisions.script_steps import (
     may_leave_timed,
     reported_barriers,
 )
+from coterie.coordinator.rounds.commit_queues import commit_and_close
 from coterie.coordinator.rounds.regroup import match_group_to_plan
 from coterie.coordinator.rounds.schedule import drain_rounds, expected_round_s
 from coterie.coordinator.rounds.script_shares import note_barriers
-from coterie.coordinator.rounds.timed_rounds import commit_and_close
 from coterie.coordinator.state.agents import STUCK_ROUNDS
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.user_scripts import send_away
 from coterie.coordinator.waits import Steps, Wait
-from coterie.leases import apportion
-from coterie.sync.parser import parse
 from coterie.transport.control.messages import OfferEpoch
-
-LAST_STEPS_STRATEGY = "local-sgd(1)"  # All-reduce would need equal states of the optimizers.
 
 
 def blocking_scripts(run: Run) -> list[str]:
@@ -60,7 +55,7 @@ def pass_barrier(run: Run) -> Steps:
     if is_cut_short() or not is_at_barrier(run):
         return
     began_s = run.now_s
-    step = yield from _gather_scripts(run, unless=is_cut_short)
+    step = yield from gather_scripts(run, unless=is_cut_short)
     if not run.membership.is_aborted:
         run.note_evaluation(run.now_s - began_s)
     if is_cut_short():
@@ -72,7 +67,7 @@ def pass_barrier(run: Run) -> Steps:
         yield from match_group_to_plan(run)
 
 
-def _gather_scripts(run: Run, unless: Callable[[], bool]) -> Generator[Wait, None, int]:
+def gather_scripts(run: Run, unless: Callable[[], bool]) -> Generator[Wait, None, int]:
     """Have all loops advance to the same step, and return it once they request batches again."""
     progress = run.progress
     group = run.membership.group
@@ -109,19 +104,3 @@ def finish_queued_steps(run: Run) -> Steps:
             expected_s=STUCK_ROUNDS * expected_round_s(run),
             is_group_work=True,
         )
-
-
-def prepare_last_steps(run: Run) -> Steps:
-    """End the timed rounds of a stopped run, so that all loops get SIGTERM in the same step."""
-    membership = run.membership
-    plan = run.planning.plan
-    has_handler = any(each.heartbeat.handles_sigterm for each in membership.members.values())
-    is_due = has_handler and run.stop_reason and not (run.is_suspending or run.reached_limit())
-    if plan is None or not (is_due and run.planning.is_timed):
-        return
-    yield from _gather_scripts(run, unless=lambda: membership.is_aborted)
-    if not membership.is_aborted:
-        planned = {name: plan.shares.get(name, 1) for name in membership.group.members}
-        strategy = repr(parse(LAST_STEPS_STRATEGY))
-        shares = apportion(run.job.batch, planned)
-        run.planning.plan = replace(plan, strategy=strategy, shares=shares)

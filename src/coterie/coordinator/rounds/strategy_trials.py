@@ -10,7 +10,7 @@ from coterie.coordinator.decisions.replanning import (
     track_efficiency,
 )
 from coterie.coordinator.rounds.regroup import match_group_to_plan
-from coterie.coordinator.rounds.schedule import BLOCK_S, drain_rounds, train_for
+from coterie.coordinator.rounds.schedule import BLOCK_S, drain_rounds
 from coterie.coordinator.state.planning import uses_server
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import Steps
@@ -31,9 +31,9 @@ TRIAL_DECISION = 0  # real decisions are numbered from 1
 def find_alternative(run: Run) -> Option | None:
     """Return an option that is worth a trial now, or None."""
     planning = run.planning
-    is_barred = planning.requested_strategy or run.job.deterministic or planning.is_asynchronous
-    is_barred = is_barred or planning.is_timed  # Its rounds adapt to the measured exchange.
-    if is_barred or run.is_interrupted or planning.plan is None or not planning.decisions:
+    if planning.requested_strategy or run.job.deterministic or not run.rounds.allows_trials:
+        return None
+    if run.is_interrupted or planning.plan is None or not planning.decisions:
         return None
     if run.fraction() > LATEST_TRIAL_FRACTION or run.is_data_arriving:
         return None
@@ -49,8 +49,7 @@ def find_alternative(run: Run) -> Option | None:
         for option in decision.rejected
         if option.shares.keys() == plan.shares.keys()
         and not option.refused
-        and not parse(option.strategy).exchange.asynchronous
-        and not parse(option.strategy).is_timed
+        and run.rounds_for(parse(option.strategy)).allows_trials
         and uses_server(parse(option.strategy)) == run.membership.server.is_used
         and _is_affordable(run, option)
     ]
@@ -72,9 +71,8 @@ def run_trial(run: Run, option: Option) -> Steps:
         yield from match_group_to_plan(run)
         measurements.throughput.begin("trial", TRIAL_DECISION)
         track_efficiency(run)
-        yield from train_for(
-            run, option.shares, max(MIN_TRIAL_S, MIN_TRIAL_ROUNDS * option.round_s)
-        )
+        trial_s = max(MIN_TRIAL_S, MIN_TRIAL_ROUNDS * option.round_s)
+        yield from run.rounds.train_for(option.shares, trial_s)
         planning.plan = plan
         track_efficiency(run)
         yield from match_group_to_plan(run)

@@ -23,7 +23,7 @@ from itertools import combinations
 from typing import Any
 
 from coterie.coordinator.decisions.guesses import joins_alone, may_guess
-from coterie.coordinator.decisions.timed_support import expects_timed_rounds
+from coterie.coordinator.decisions.timed_support import will_tolerate_wrong_estimates
 from coterie.coordinator.rounds.kept_samples import lacks_chunks
 from coterie.coordinator.set_aside import set_aside
 from coterie.coordinator.state.agents import Liveness
@@ -89,7 +89,7 @@ def advance_survey(run: Run) -> None:
     if run.is_ending or run.is_done or membership.is_reconnecting:
         return
     fresh = [name for name in membership.members if _is_due(run, name)]
-    if fresh and expects_timed_rounds(run):  # Steps are timed meanwhile, if at all.
+    if fresh and will_tolerate_wrong_estimates(run):  # Steps are timed meanwhile, if at all.
         survey.is_active = survey.is_sampling = True
     else:
         fresh = [name for name in fresh if membership.members[name].device]
@@ -100,7 +100,11 @@ def advance_survey(run: Run) -> None:
         _request_dials(run)
     if survey.is_sampling and not survey.dials:
         _sample_links(run)
-    if survey.assumed and run.elapsed_s > ASSUMED_FOR_S and not run.planning.is_timed:
+    if (
+        survey.assumed
+        and run.elapsed_s > ASSUMED_FOR_S
+        and not run.rounds.tolerates_wrong_estimates
+    ):
         survey.doubted |= survey.assumed
     if survey.doubted:
         survey.assumed -= _queue_again(run, survey.doubted)
@@ -153,7 +157,9 @@ def _peers(run: Run) -> list[str]:
 
 def _is_relayed(run: Run) -> bool:
     requested = run.planning.requested_strategy
-    return run.planning.is_asynchronous or (requested is not None and uses_server(requested))
+    if requested is not None and uses_server(requested):
+        return True
+    return run.rounds.holds_model_on_server
 
 
 # -- reachability ---------------------------------------------------------------------------------
@@ -242,7 +248,7 @@ def _sample_links(run: Run) -> None:
     if any(map(survey.is_busy, new)):
         return
     peers = _peers(run)
-    min_latency_s = 0.0 if expects_timed_rounds(run) else MIN_DISTANT_LATENCY_S
+    min_latency_s = 0.0 if will_tolerate_wrong_estimates(run) else MIN_DISTANT_LATENCY_S
     if not (new and _are_links_alike(run, peers, min_latency_s)):
         survey.is_sampling = False
         return
@@ -287,7 +293,7 @@ def _guessing_agents(run: Run, lacking: list[str], measured: list[frozenset[str]
 
     A guess needs measured links without a common agent, which might be the only slow one.
     """
-    if not expects_timed_rounds(run):
+    if not will_tolerate_wrong_estimates(run):
         return set()
     num_needed = 4  # agents that measure
     if measured:
@@ -328,7 +334,9 @@ def _loading(run: Run) -> set[str]:
     """Return the remote agents that may still be downloading the model or their samples."""
     members = run.membership.members
     loading = {name for name in members if members[name].ready is None}
-    if run.job.share_data and not expects_timed_rounds(run):  # Timing steps needs samples too.
+    if run.job.share_data and not will_tolerate_wrong_estimates(
+        run
+    ):  # Timing steps needs samples too.
         loading |= {name for name in members if members[name].device is None}
     if run.job.share_data:
         loading |= {name for name in run.progress.queues.by_agent if lacks_chunks(run, name)}
@@ -404,7 +412,9 @@ def handle_links(run: Run, name: str, message: messages.LinkMeasurements) -> Non
         elif peer != name:
             if run.is_remote(name) != run.is_remote(peer) and (loading := _loading(run)):
                 survey.contended[frozenset((name, peer))] = loading
-                link = _without_contention(run, link) if expects_timed_rounds(run) else link
+                link = (
+                    _without_contention(run, link) if will_tolerate_wrong_estimates(run) else link
+                )
             _record_link(run, link)
     if survey.partners.get(name) == message.peer:
         survey.release(name)

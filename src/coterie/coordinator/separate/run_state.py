@@ -180,7 +180,7 @@ class SeparateRun(BaseRun):
         done = self.done()
         num_samples = sum(t.num_samples for t in reports)
         # A resumed learner's first report contains all of its earlier work.
-        is_timed = all(r.last_report or r.failure for r in self.learners.values())
+        has_speed = all(r.last_report or r.failure for r in self.learners.values())
         return events.Progress(
             steps=min(
                 (r.num_steps for r in self.active_learners), default=self.job.until.get("steps")
@@ -190,10 +190,10 @@ class SeparateRun(BaseRun):
             loss=sum(losses) / len(losses) if losses else None,
             learning_rate=rates.pop() if len(rates) == 1 else None,
             samples=num_samples,
-            per_s=self._speed.update(self.now_s, num_samples) if is_timed else None,
+            per_s=self._speed.update(self.now_s, num_samples) if has_speed else None,
             elapsed_s=self.elapsed_s,
             trained_s=self.trained_field(self.elapsed_s),
-            eta_s=self.limits.time_left_s(self.now_s, done) if is_timed else None,
+            eta_s=self.limits.time_left_s(self.now_s, done) if has_speed else None,
             fraction=self.limits.fraction(done),
             metrics=self.metrics,
             pupils={r.name: r.to_row() for r in self.learners.values()},

@@ -159,6 +159,7 @@ NUM_ROUND_TRIPS = 4  # in which TCP repeats a lost heartbeat twice
 EVICT_AFTER_S = 60.0
 ABSENCE_LIMIT_S = 3600.0  # for silent machines without which a run cannot continue
 STUCK_ROUNDS = 10  # an operation is stuck if it takes as long as this many rounds
+MAX_HARMLESS_SILENCE_S = 7.0  # The control connection closes after 8 s, which loses messages.
 STUCK_S = 10.0  # and at least this long
 
 

@@ -17,7 +17,6 @@ from coterie.planner.cost.throughput import MemberTimings, Throughput, Throughpu
 from coterie.sync.gradient_slopes import GradientSlopes
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
-from coterie.types import Layout
 from coterie.world import FIRST_SYNC_OVERHEAD_S, Decision, Layer, Link, Option
 
 # The prior cost of a synchronisation is as predicted, ± 20 ms and ± 100 % of its transfer time.
@@ -60,16 +59,6 @@ class PlanningState:
         return None if self.plan is None else _parse(self.plan.strategy)
 
     @property
-    def is_asynchronous(self) -> bool:
-        """Whether each agent synchronises with the server on its own schedule."""
-        return self.strategy is not None and self.strategy.exchange.asynchronous
-
-    @property
-    def is_timed(self) -> bool:
-        """Whether the plan's rounds end by the clock."""
-        return self.strategy is not None and self.strategy.is_timed
-
-    @property
     def is_scaled(self) -> bool:
         """Whether the plan has timed rounds that scale their steps."""
         return self.strategy is not None and self.strategy.is_scaled
@@ -79,15 +68,6 @@ class PlanningState:
         """Whether the current or else the requested strategy needs a parameter server."""
         strategy = self.strategy or self.requested_strategy
         return strategy is not None and uses_server(strategy)
-
-    def needs_equal_optimizers(self, layout: Layout | None) -> bool:
-        """Return whether all optimizers step on one shared gradient and must agree."""
-        strategy = self.strategy or self.requested_strategy
-        if strategy is None or layout is None:
-            return False
-        shares_all = bool(self.task_parts) or strategy.narrowed(layout) == layout
-        is_local = strategy.has_local_steps or self.is_asynchronous
-        return shares_all and strategy.exchange.has_consensus and not is_local
 
     def excluded_members(self, now_s: float) -> set[str]:
         """Return the agents that are excluded for sending outlying updates."""

@@ -8,6 +8,7 @@ out what is in the outbox.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Literal
 
@@ -17,6 +18,7 @@ from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import Measurements, PlanningState, uses_server
 from coterie.coordinator.state.progress import RunResults, TrainingProgress
+from coterie.coordinator.state.rounds import Rounds
 from coterie.leases import chunk_size
 from coterie.planner.cost.goodput import sizes_to_time, solo_samples_per_s
 from coterie.planner.cost.run_length import with_run_length
@@ -31,6 +33,7 @@ from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.sync.parser import parse
+from coterie.sync.strategy import Strategy
 from coterie.transport.control import messages
 from coterie.types import Layout
 from coterie.world import Link, World
@@ -46,9 +49,17 @@ class Run(BaseRun):
     membership: GroupMembership
     logs_samples = True
 
-    def __init__(self, job: Job, num_agents: int, resume: ResumeState | None = None) -> None:
+    def __init__(
+        self,
+        job: Job,
+        num_agents: int,
+        make_rounds: Callable[[Run, Strategy | None], Rounds],
+        resume: ResumeState | None = None,
+    ) -> None:
         super().__init__(_with_recorded_order(job, resume), num_agents)
         self.resume = resume
+        # The protocols use the code that reads this state, so this module cannot import them.
+        self._make_rounds = make_rounds
         requested = None if job.strategy == "auto" else parse(job.strategy)
         if job.deterministic and requested is not None:
             check_deterministic(requested)
@@ -70,6 +81,15 @@ class Run(BaseRun):
         self.results = RunResults()
         self.raised_errors = RaisedErrors()
         self.final_failure = ""  # why the run ends once its state is saved
+
+    @property
+    def rounds(self) -> Rounds:
+        """The round protocol of the current plan. Replanning replaces it, so do not keep it."""
+        return self.rounds_for(self.planning.strategy)
+
+    def rounds_for(self, strategy: Strategy | None) -> Rounds:
+        """Return the round protocol that this run would use under a strategy."""
+        return self._make_rounds(self, strategy)
 
     @property
     def needs_stable_shares(self) -> bool:
