@@ -1,25 +1,27 @@
-"""Downloads survive the failures of real networks, or name them."""
+"""Downloads are checked before they enter the cache, and their failures are named."""
 
 from __future__ import annotations
 
 import errno
+import hashlib
 import shutil
 import socket
 import ssl
-from email.utils import formatdate
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from coterie.data.pretrained import gguf_files, load_tokenizer, model_files
+from coterie.data.pretrained.base_model import PINNED, hub_commit
 from coterie.data.pretrained.chat_settings import stop_token_ids
-from coterie.data.pretrained.hub import repository, retries
-from coterie.data.pretrained.hub.failures import DownloadError, classify, demanded_wait_s
+from coterie.data.pretrained.hub import repository
+from coterie.data.pretrained.hub.failures import DownloadError, classify
 from coterie.data.pretrained.model_files import download_file
-from coterie.data.pretrained.weights_hub import hub_files
+from coterie.data.pretrained.weights_hub import HubFile, hub_files
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
+from coterie.transport.fetch.messages import ModelListing
 from tests.support.llm.hub_cache import empty_machine as empty_machine
 from tests.support.llm.hub_cache import save_model
 from tests.support.llm.hub_weights import COMMIT, constants, use_endpoint
@@ -40,37 +42,96 @@ def download():
     return gguf_files.find_parts("org/base/m.gguf")[0].read_bytes()
 
 
-@pytest.mark.parametrize("method", ["GET", "HEAD"])
-def test_an_outage_of_several_minutes_is_awaited(hub, method, capsys):
-    hub.faults[method] = [503, "drop", 500, 408, 429, 502, "drop", 504] * 2
+def stored_bytes():
+    """Return the size of the repository's files in the cache, apart from references."""
+    paths = Path("hub/models--org--base").rglob("*")
+    files = [path for path in paths if path.is_file() and not path.is_symlink()]
+    return sum(path.stat().st_size for path in files if path.parent.name != "refs")
+
+
+def git_object_id(algorithm):
+    return lambda data: hashlib.new(algorithm, b"blob %d\0" % len(data) + data).hexdigest()
+
+
+@pytest.mark.parametrize("faults", [{"HEAD": [503, "drop", 429]}, {"GET": ["drop", "cut", 429]}])
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_file_arrives_despite_short_failures(hub, monkeypatch, faults, has_links):
+    monkeypatch.setattr(constants, "HF_HUB_DISABLE_SYMLINKS", not has_links)
+    hub.faults = {method: [*each] for method, each in faults.items()}
     assert download() == CONTENT
-    assert hub.clock.now_s > 180
-    assert capsys.readouterr().err.count("It is retried") == 1
+    assert not any(hub.faults.values())
 
 
-def test_progress_renews_the_patience_and_no_byte_is_sent_twice(hub):
-    hub.faults["GET"] = ["cut", *[503] * 15] * 5
-    assert (download(), hub.sent_bytes) == (CONTENT, len(CONTENT))
-    assert hub.clock.now_s > retries.PATIENCE_S
+def test_a_range_continues_where_its_response_broke_off(hub):
+    hub.faults["GET"] = ["cut", 503, "cut", "drop"]
+    chunks = HubFile("org/base", COMMIT, "m.gguf").chunks(range(100, 4000))
+    assert (b"".join(chunks), hub.sent_bytes) == (CONTENT[100:4000], 3900)
 
 
-@pytest.mark.parametrize("change", ["nothing", "damage", "no ranges", "no links"])
-def test_the_next_command_continues_a_failed_download(hub, monkeypatch, change):
-    hub.faults["GET"] = ["cut", *["drop"] * FOREVER]
-    with pytest.raises(DownloadError, match=r"connection keeps failing.*continue.*HF_ENDPOINT"):
-        download()
-    hub.faults.clear()
-    hub.has_ranges = change != "no ranges"
-    monkeypatch.setattr(constants, "HF_HUB_DISABLE_SYMLINKS", change == "no links")
-    if change == "damage":
-        next(Path("hub").rglob("*.incomplete")).write_bytes(bytes(len(CONTENT) // 2))
-    assert download() == CONTENT
-    assert hub.sent_bytes / len(CONTENT) == {"damage": 2, "no ranges": 1.5}.get(change, 1)
+@pytest.mark.parametrize("has_lengths", [True, False])
+def test_a_range_that_never_ends_is_named(hub, has_lengths):
+    hub.has_lengths = has_lengths
+    hub.faults["GET"] = ["cut"] * FOREVER
+    with pytest.raises(DownloadError, match=r"connection keeps failing.*HF_ENDPOINT"):
+        list(HubFile("org/base", COMMIT, "m.gguf").chunks(range(100, 4000)))
 
 
-def test_a_damaged_file_is_downloaded_again(hub):
+def test_a_new_commit_is_followed_without_downloading_unchanged_files(hub):
+    download()
+    hub.commit = "d" * 40
+    assert download_file("org/base", None, "m.gguf").parent.name == hub.commit
+    assert hub.sent_bytes == stored_bytes() == len(CONTENT)
+    hub.requests.clear()
+    assert download_file("org/base", COMMIT, "m.gguf").read_bytes() == CONTENT
+    assert hub.requests == []
+
+
+def test_a_repository_with_sha256_commits_is_downloaded_and_pinned(hub):
+    hub.commit = "e" * 64
+    hub.etag = git_object_id("sha256")
+    save_model(Path("base"))
+    assert model_files.download.__wrapped__("org/base").name == hub.commit
+    assert PINNED.fullmatch(hub_commit("org/base", None))
+    assert ModelListing(commit=hub.commit).commit == hub.commit
+
+
+@pytest.mark.parametrize("algorithm", ["sha1", "sha256"])
+def test_a_small_file_is_compared_with_its_object_id(hub, algorithm):
+    hub.etag = git_object_id(algorithm)
     hub.faults["GET"] = ["damage"]
-    assert (download(), hub.sent_bytes) == (CONTENT, 2 * len(CONTENT))
+    with pytest.raises(DownloadError, match="arrived damaged"):
+        download()
+    assert download() == CONTENT
+
+
+def test_a_mirror_may_use_etags_that_are_no_digests(hub):
+    hub.etag = lambda data: "5f3a-1000"
+    assert download() == CONTENT
+
+
+def test_a_killed_download_leaves_nothing_usable_and_is_cleaned_up(hub, monkeypatch):
+    def kill(path, etag):
+        raise SystemExit
+
+    hub.faults["GET"] = ["damage"]
+    with monkeypatch.context() as patch:
+        patch.setattr(repository, "_matches_etag", kill)
+        patch.setattr(shutil, "rmtree", lambda *args, **options: None)
+        with pytest.raises(SystemExit):
+            download()
+    assert stored_bytes() >= len(CONTENT)
+    assert model_files.cached_file("org/base", COMMIT, "m.gguf") is None
+    assert download() == CONTENT
+    assert stored_bytes() == len(CONTENT)
+
+
+def test_an_error_of_the_xet_client_is_not_taken_for_an_absent_file(hub, monkeypatch):
+    def fail(*args, **options):
+        raise RuntimeError("CAS service error")
+
+    monkeypatch.setattr("huggingface_hub.hf_hub_download", fail)
+    with pytest.raises(DownloadError, match=r"CAS service error.*HF_HUB_DISABLE_XET"):
+        download()
 
 
 @pytest.mark.parametrize(("fault", "has_lengths"), [("damage", True), ("cut", False), (200, True)])
@@ -79,6 +140,7 @@ def test_a_damaged_file_is_named_and_never_cached(hub, fault, has_lengths):
     hub.faults["GET"] = [fault] * FOREVER
     with pytest.raises(DownloadError, match=r"m\.gguf.*arrived damaged.*HF_ENDPOINT"):
         download()
+    assert stored_bytes() == 0
     hub.faults.clear()
     assert download() == CONTENT
 
@@ -92,23 +154,28 @@ def test_a_file_that_the_user_has_downloaded_is_kept(hub):
     assert download() == own
 
 
-@pytest.mark.parametrize("header", [{"Retry-After": "200"}, {"RateLimit": '"resolvers";r=0;t=200'}])
-def test_a_rate_limit_is_awaited_with_one_request(hub, header):
-    hub.faults["GET"] = [(429, header)]
-    assert download() == CONTENT
-    assert 200 < hub.clock.now_s <= 201
-    assert [request.split()[0] for request in hub.requests] == ["HEAD", "GET", "GET"]
-
-
-def test_retry_after_may_be_a_date():
-    headers = {"Date": formatdate(1000, usegmt=True), "Retry-After": formatdate(1090, usegmt=True)}
-    assert demanded_wait_s(headers) == 90
+@pytest.mark.parametrize("request_part", ["HEAD", "GET /org", "/api/"])
+@pytest.mark.parametrize(
+    ("fault", "problem"),
+    [
+        (429, "rate limit was reached.*HF_TOKEN"),
+        (402, "download limit of your account"),
+        (
+            (402, {"X-Error-Code": "EgressLimitReached", "X-Error-Message": "You used 2 TB."}),
+            "download limit of your account.*You used 2 TB",
+        ),
+    ],
+)
+def test_a_limit_of_the_hub_is_named(hub, request_part, fault, problem):
+    save_model(Path("base"))
+    hub.faults[request_part] = [fault] * FOREVER
+    with pytest.raises(DownloadError, match=problem):
+        load_tokenizer("org/base")
 
 
 @pytest.mark.parametrize(
     ("fault", "problem"),
     [
-        ((429, {"Retry-After": "3600"}), "rate limit was reached. Try again in 3600 s"),
         ((403, {"X-Error-Code": "GatedRepo"}), "is gated"),
         ((401, {"X-Error-Code": "RepoNotFound"}), "nor a repository"),
         (403, "refused with status 403.*HF_ENDPOINT"),
@@ -122,26 +189,22 @@ def test_a_hopeless_request_is_not_repeated(hub, fault, problem):
     assert hub.clock.now_s == 0
 
 
-def test_a_machine_without_a_connection_soon_gives_up_or_uses_its_cache(hub, monkeypatch):
+def test_a_machine_without_a_connection_uses_its_cache_or_gives_up(hub, monkeypatch):
     download()
-    retries.hub_has_responded.clear()
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         use_endpoint(f"http://127.0.0.1:{closed.getsockname()[1]}", monkeypatch)
         assert (download(), hub.clock.now_s) == (CONTENT, 0)
         with pytest.raises(DownloadError, match=r"cannot be reached.*HF_ENDPOINT"):
             download_file("org/base", None, "other.gguf")
-    assert 0 < hub.clock.now_s <= retries.FIRST_CONTACT_S
 
 
-@pytest.mark.parametrize("silent", ["/api/", "HEAD", "GET /org"])
-def test_a_silent_connection_is_replaced(hub, monkeypatch, silent):
-    monkeypatch.setattr(retries, "SILENCE_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 0)
+def test_a_silent_hub_is_not_awaited_forever(hub, monkeypatch):
+    monkeypatch.setattr(repository, "LISTING_TIMEOUT_S", 0.05)
     monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 0)
-    hub.faults[silent] = ["silence"]
-    folder = model_files.complete_snapshot("org/base", None, True, lambda file: True)
-    assert (folder / "m.gguf").read_bytes() == CONTENT
+    hub.faults["/api/"] = ["silence"] * FOREVER
+    with pytest.raises(DownloadError, match="connection keeps failing"):
+        model_files.complete_snapshot("org/base", None, True, lambda file: True)
 
 
 @pytest.mark.parametrize("variable", ["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"])
@@ -167,7 +230,7 @@ def test_a_disk_that_fills_up_is_named(hub, monkeypatch):
         load_model("org/base", "AutoModelForCausalLM")
 
 
-def test_an_untrusted_certificate_is_not_retried():
+def test_an_untrusted_certificate_is_named():
     error = type("ConnectError", (Exception,), {})()
     error.__context__ = ssl.SSLCertVerificationError()
     assert "SSL_CERT_FILE" in classify(error).problem
@@ -187,7 +250,7 @@ def test_a_file_that_cannot_be_downloaded_is_not_taken_for_absent(hub):
         hub.faults = {file: [503] * FOREVER}
         with pytest.raises(DownloadError, match="responds with status 503"):
             load()
-    hub.faults = {"chat_template.jinja": [503] * 12}
+    hub.faults = {"chat_template.jinja": [503] * 3}
     assert load_tokenizer("org/base").chat_template == "{{ messages }}"
 
 
@@ -213,21 +276,6 @@ def test_the_hub_explains_why_it_denies_access(hub, code):
     hub.faults[""] = [(403, code | {"X-Error-Message": "Your request awaits a review."})] * FOREVER
     with pytest.raises(JobError, match="awaits a review"):
         download()
-
-
-def test_a_download_continues_after_its_link_has_expired(hub):
-    hub.faults["GET"] = ["cut", 403] * 5
-    assert (download(), hub.sent_bytes) == (CONTENT, len(CONTENT))
-
-
-def test_a_lasting_refusal_keeps_the_partial_file_until_the_whole_one_arrives(hub):
-    hub.faults["GET"] = ["cut", *[403] * FOREVER]
-    with pytest.raises(JobError, match="status 403"):
-        download()
-    assert any(Path("hub").rglob("*.incomplete"))
-    hub.faults["GET"] = [403] * 4
-    assert download() == CONTENT
-    assert not any(Path("hub").rglob("*.incomplete"))
 
 
 def test_a_mirror_without_an_api_is_named(hub):

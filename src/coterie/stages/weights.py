@@ -28,8 +28,6 @@ from coterie.transport.fetch.progress import TransferProgress, check_free_space
 if TYPE_CHECKING:
     from coterie.stages.pool import RemoteAgent
 
-PATIENCE_S = 60.0  # After this long without progress, an agent asks the coordinator instead.
-
 
 class WeightsService:
     """Fills an agent's cache of weights."""
@@ -69,7 +67,7 @@ def _download(source: ModelSource, names: list[str]) -> list[str]:
         check_free_space(source.cache.folder, num_bytes, what, DISK_REMEDY)
         progress = TransferProgress(what, num_bytes)
         with suppress(JobError):
-            fetch_tensors((tensors[name] for name in names), progress.add, PATIENCE_S)
+            fetch_tensors((tensors[name] for name in names), progress.add)
     return [name for name in names if tensors[name].is_present]
 
 

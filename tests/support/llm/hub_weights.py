@@ -12,8 +12,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.data.pretrained.hub import retries
-
 constants = pytest.importorskip("huggingface_hub.constants")
 
 COMMIT = "c" * 40
@@ -56,19 +54,22 @@ class HubHandler(BaseHTTPRequestHandler):
         if "/tree/" in self.path:
             return 404, {"X-Error-Code": "EntryNotFound"}, b""
         siblings = [{"rfilename": path.name} for path in Path("base").iterdir()]
-        return 200, {}, json.dumps({"id": "org/base", "sha": COMMIT, "siblings": siblings}).encode()
+        listing = {"id": "org/base", "sha": self.server.commit, "siblings": siblings}
+        return 200, {}, json.dumps(listing).encode()
 
     def _file(self):
         path = Path("base", self.path.rpartition("/")[2])
         if not path.is_file():
-            return 404, {"X-Repo-Commit": COMMIT, "X-Error-Code": "EntryNotFound"}, b""
+            return 404, {"X-Repo-Commit": self.server.commit, "X-Error-Code": "EntryNotFound"}, b""
         data = path.read_bytes()
-        headers = {"X-Repo-Commit": COMMIT, "ETag": hashlib.sha256(data).hexdigest()}
+        headers = {"X-Repo-Commit": self.server.commit, "ETag": self.server.etag(data)}
         span = self.headers.get("Range", "").removeprefix("bytes=")
         if not (span and self.server.has_ranges):
             return 200, headers, data
-        first, last = map(int, span.split("-"))
-        return 206, headers | {"Content-Range": f"bytes {span}/{len(data)}"}, data[first : last + 1]
+        first, last = span.split("-")
+        last = last or len(data) - 1
+        headers["Content-Range"] = f"bytes {first}-{last}/{len(data)}"
+        return 206, headers, data[int(first) : int(last) + 1]
 
     def log_message(self, *args):
         """Keep the output clean."""
@@ -78,8 +79,7 @@ def virtual_clock(monkeypatch):
     """Make the waits between attempts take no time, and return the clock that counts them."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time=time.time)
     clock.sleep = lambda wait_s: setattr(clock, "now_s", clock.now_s + wait_s)
-    monkeypatch.setattr(retries, "time", clock)
-    monkeypatch.setattr(retries, "hub_has_responded", threading.Event())
+    monkeypatch.setattr("huggingface_hub.file_download.time", clock)
     monkeypatch.setattr("huggingface_hub.utils._http.time", clock)
     return clock
 
@@ -95,6 +95,8 @@ def use_endpoint(endpoint, monkeypatch):
 def hub(monkeypatch):
     with ThreadingHTTPServer(("127.0.0.1", 0), HubHandler) as server:
         vars(server).update(sent_bytes=0, has_ranges=True, has_lengths=True, requests=[], faults={})
+        server.commit = COMMIT
+        server.etag = lambda data: hashlib.sha256(data).hexdigest()
         server.clock = virtual_clock(monkeypatch)
         use_endpoint(f"http://127.0.0.1:{server.server_port}", monkeypatch)
         # The user may have set a time-out that overflows in the library's own requests.

@@ -13,8 +13,8 @@ from coterie.config.installed import require_package
 from coterie.data.files.data_file import DataFile
 from coterie.data.files.hub_splits import DEFAULT_CONFIG, SPLIT_WORDS, Splits, choose_split
 from coterie.data.pretrained.hub.failures import classify
+from coterie.data.pretrained.hub.parallel import in_parallel
 from coterie.data.pretrained.hub.repository import Listing, Repository
-from coterie.data.pretrained.hub.retries import in_parallel
 from coterie.errors import JobError, quoted
 
 _NAME = re.compile(rf"{HUB_PREFIX}(\w[\w.-]*/\w[\w.-]*)(?:@([^#]+))?(?:#(.+))?", re.ASCII)

@@ -28,7 +28,7 @@ from coterie.data.pretrained.received_models import check_adapter_base, read_ori
 from coterie.errors import JobError
 from coterie.migrations.folders import formerly_pinned_files
 
-PINNED = re.compile(r"[0-9a-f]{40}|sha256:[0-9a-f]{64}")
+PINNED = re.compile(r"[0-9a-f]{40}|(sha256:)?[0-9a-f]{64}")
 
 
 def is_digest(revision: str | None) -> bool:

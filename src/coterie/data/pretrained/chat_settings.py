@@ -6,8 +6,9 @@ import json
 from pathlib import Path
 from typing import Any
 
+from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.model_files import CONFIG_FILE
-from coterie.data.pretrained.prefetch import load_patiently, prefetch
+from coterie.data.pretrained.prefetch import prefetch
 from coterie.errors import JobError
 
 
@@ -54,7 +55,7 @@ def _download(name: str, revision: str | None, file: str) -> Path | None:
     from huggingface_hub import hf_hub_download, try_to_load_from_cache
     from huggingface_hub.errors import EntryNotFoundError
 
-    def find() -> Path | None:
+    with pretrained_errors(name):
         # The cache also remembers absent files, so a stored run opens without the network.
         if (cached := try_to_load_from_cache(name, file, revision=revision)) is not None:
             return Path(cached) if isinstance(cached, str) else None
@@ -64,5 +65,3 @@ def _download(name: str, revision: str | None, file: str) -> Path | None:
             return Path(hf_hub_download(name, file, revision=revision))
         except EntryNotFoundError:
             return None
-
-    return load_patiently(find, name)

@@ -72,7 +72,7 @@ def repository_files(repository: str) -> list[str]:
     """Return the names of a repository's files, or none if the Hub cannot be reached."""
     try:
         with pretrained_errors(repository):
-            return Repository(repository).listing(is_needed=False).files
+            return Repository(repository).listing().files
     except JobError:
         return []
 

@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.installed import require_package
-from coterie.data.pretrained.prefetch import load_patiently, prefetch
+from coterie.data.pretrained.errors import pretrained_errors
+from coterie.data.pretrained.hub.timeouts import limit_timeouts
+from coterie.data.pretrained.prefetch import prefetch
 from coterie.errors import JobError
 
 # In tokenizer_config.json, it stops transformers from adapting a tokenizer to the architecture.
@@ -120,14 +122,12 @@ def load_generation_config(model: Any, source: str | Path, revision: str | None)
     """Give a model that was built from its configuration the stored generation settings."""
     import transformers
 
-    def load() -> None:
-        with suppress(OSError):  # Without this file, the model's configuration has the settings.
-            model.generation_config = transformers.GenerationConfig.from_pretrained(
-                str(source), revision=revision or "main"
-            )
-
     prefetch(source, revision)
-    load_patiently(load, source)
+    # Without this file, the model's configuration has the settings.
+    with pretrained_errors(source), suppress(OSError):
+        model.generation_config = transformers.GenerationConfig.from_pretrained(
+            str(source), revision=revision or "main"
+        )
 
 
 def _load(
@@ -136,13 +136,13 @@ def _load(
     require_package("transformers", f"the model {source}")
     import transformers
 
+    limit_timeouts()
     if loader != "AutoConfig":
         prefetch(source, revision, may_run_code=trust_remote_code)
     # Without `trust_remote_code`, transformers would read consent from a chat's standard input.
     options = {"revision": revision, "trust_remote_code": trust_remote_code, **changes}
-    return load_patiently(
-        lambda: getattr(transformers, loader).from_pretrained(str(source), **options), source
-    )
+    with pretrained_errors(source):
+        return getattr(transformers, loader).from_pretrained(str(source), **options)
 
 
 @contextmanager

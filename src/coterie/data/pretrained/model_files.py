@@ -15,8 +15,8 @@ from coterie.config.installed import require_package
 from coterie.config.run_names import BASE_FILES_FOLDER
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.hub.failures import classify
+from coterie.data.pretrained.hub.parallel import in_parallel
 from coterie.data.pretrained.hub.repository import Repository
-from coterie.data.pretrained.hub.retries import in_parallel
 from coterie.data.pretrained.private_models import refuse_withheld
 from coterie.errors import JobError, quoted
 
@@ -229,7 +229,7 @@ def download_companions(
     folder = download_file(name, revision, CONFIG_FILE).parent
     try:
         with pretrained_errors(name):
-            files = Repository(name, folder.name).listing(is_needed=False).files
+            files = Repository(name, folder.name).listing().files
         for file in files:
             if any(PurePosixPath("/", file).match(f"/{pattern}") for pattern in patterns):
                 download_file(name, folder.name, file)
@@ -247,7 +247,7 @@ def complete_snapshot(
     usable = _usable_snapshot(name, revision, with_weights)
     with pretrained_errors(name):
         try:
-            listing = repository.listing(is_needed=usable is None)
+            listing = repository.listing()
         except Exception as error:
             if usable is None or classify(error) is None:
                 raise

@@ -7,12 +7,9 @@ tokenizer without its chat template, or blame the model for having no weights.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from pathlib import Path
 
-from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.hub.failures import DownloadError
-from coterie.data.pretrained.hub.retries import patiently
 from coterie.data.pretrained.model_files import (
     ADAPTER_FILE,
     ADAPTER_WEIGHTS_FILE,
@@ -60,9 +57,3 @@ def prefetch(
 
 def _is_for_tokenizer(file: str) -> bool:
     return file in _SETTINGS or bool(COMPANION_FILES.fullmatch(file))
-
-
-def load_patiently[Result](load: Callable[[], Result], source: str | Path) -> Result:
-    """Call a loader of transformers, which may still ask the Hub, and explain its failure."""
-    with pretrained_errors(source):
-        return load() if os.path.exists(source) else patiently(load, str(source))

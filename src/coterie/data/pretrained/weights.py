@@ -14,7 +14,7 @@ from typing import Any
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.base_model import check_unchanged, locate, pinned
-from coterie.data.pretrained.hub.retries import in_parallel
+from coterie.data.pretrained.hub.parallel import in_parallel
 from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.model_files import INDEX_FILE, SINGLE_FILE, indexed_files, weight_files
 from coterie.data.pretrained.weights_cache import CachedTensor, WeightsCache, fetch_tensors

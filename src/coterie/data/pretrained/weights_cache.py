@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from coterie.data.pretrained.hub.retries import PATIENCE_S, in_parallel
+from coterie.data.pretrained.hub.parallel import in_parallel
 from coterie.data.pretrained.model_cache import DISK_REMEDY, LAYERS, cache_folder, mark_used
 from coterie.data.pretrained.received_models import has_joined_run
 from coterie.data.pretrained.weights_files import TensorInfo
@@ -67,11 +67,10 @@ class CachedTensor:
 def fetch_tensors(
     tensors: Iterable[CachedTensor],
     on_fetched: Callable[[int], None] = lambda num_bytes: None,
-    patience_s: float = PATIENCE_S,
 ) -> None:
     """Download those tensors that are not present, or raise JobError."""
     groups = group_neighbours(each for each in tensors if not each.is_present)
-    in_parallel(lambda group: _fetch_group(group, on_fetched, patience_s), groups)
+    in_parallel(lambda group: _fetch_group(group, on_fetched), groups)
 
 
 def group_neighbours(tensors: Iterable[CachedTensor]) -> list[list[CachedTensor]]:
@@ -90,9 +89,7 @@ def group_neighbours(tensors: Iterable[CachedTensor]) -> list[list[CachedTensor]
     return groups
 
 
-def _fetch_group(
-    group: Sequence[CachedTensor], on_fetched: Callable[[int], None], patience_s: float
-) -> None:
+def _fetch_group(group: Sequence[CachedTensor], on_fetched: Callable[[int], None]) -> None:
     first = group[0]
     if first.origin is None:
         raise JobError(
@@ -101,7 +98,7 @@ def _fetch_group(
         )
     position = first.span.start
     chunk = memoryview(b"")
-    with closing(first.origin.chunks(range(position, group[-1].span.stop), patience_s)) as chunks:
+    with closing(first.origin.chunks(range(position, group[-1].span.stop))) as chunks:
         for tensor in group:
             with cache_file(tensor.path) as file:
                 while position < tensor.span.stop:

@@ -10,9 +10,8 @@ from pathlib import Path
 
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.hub.failures import DownloadError
+from coterie.data.pretrained.hub.ranges import NoRanges, stream_range
 from coterie.data.pretrained.hub.repository import Repository
-from coterie.data.pretrained.hub.retries import PATIENCE_S
-from coterie.data.pretrained.hub.streams import NoRanges, stream
 from coterie.data.pretrained.model_files import (
     INDEX_FILE,
     SINGLE_FILE,
@@ -56,7 +55,7 @@ class HubFile:
         def probe() -> None:
             with suppress(Exception):
                 with suppress(NoRanges):
-                    list(self._request(range(1), patience_s=0))
+                    list(self._request(range(1), max_retries=0))
                 has_responded.set()
 
         thread = threading.Thread(target=probe, daemon=True)
@@ -70,13 +69,13 @@ class HubFile:
             buffer[: len(chunk)] = chunk
             buffer = buffer[len(chunk) :]
 
-    def chunks(self, span: range, patience_s: float = PATIENCE_S) -> Generator[bytes]:
+    def chunks(self, span: range) -> Generator[bytes]:
         """Yield the bytes at these positions, which take one request. Raise JobError on failure."""
         refuse_withheld(self.model)
         if (path := self.cached_path()) is None:
             # A mirror without ranges has to send the whole file.
             with pretrained_errors(self.model), suppress(NoRanges):
-                for chunk in self._request(span, patience_s):
+                for chunk in self._request(span):
                     span = span[len(chunk) :]
                     yield chunk
                 return
@@ -84,9 +83,9 @@ class HubFile:
         for start in span[::BLOCK_BYTES]:
             yield ByteRange(file, start, min(BLOCK_BYTES, span.stop - start)).read()
 
-    def _request(self, span: range, patience_s: float) -> Generator[bytes]:
+    def _request(self, span: range, **backoff: int) -> Generator[bytes]:
         url = Repository(self.model, self.commit).url(self.name)
-        return stream(url, span, str(self), patience_s)
+        return stream_range(url, span, **backoff)
 
 
 def hub_files(model: str, commit: str | None) -> list[HubFile]:

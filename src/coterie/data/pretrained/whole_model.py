@@ -16,10 +16,11 @@ from coterie.data.pretrained.errors import (
     adapter_mismatch,
     check_weights,
     contradiction,
+    pretrained_errors,
 )
 from coterie.data.pretrained.loading import load_config, without_progress_bars, without_warnings
 from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
-from coterie.data.pretrained.prefetch import load_patiently, prefetch
+from coterie.data.pretrained.prefetch import prefetch
 from coterie.errors import JobError
 from coterie.machine.compute.torch_device import avoid_cudnn_attention, fork_random_state
 from coterie.machine.dependencies.hub_kernels import check_needs_no_hub_kernel, without_hub_kernels
@@ -97,9 +98,8 @@ def read_model(model_class: Any, source: str | Path, **options: Any) -> tuple[An
     quiet = without_warnings(_logger.name, "LOAD REPORT", "both are absent", "both are present")
     with without_progress_bars(), quiet, fork_random_state(), without_hub_kernels() as no_kernels:
         try:
-            model, report = load_patiently(
-                lambda: model_class.from_pretrained(name, **options, **no_kernels), source
-            )
+            with pretrained_errors(source):
+                model, report = model_class.from_pretrained(name, **options, **no_kernels)
         except RuntimeError as error:
             if "conversion of the weights" not in str(error):
                 raise

@@ -91,7 +91,9 @@ def _folder(source: Source, name: str) -> Path:
 def _digest(path: Path) -> bytes:
     """Hash a file, unless the Hub cache has already named it after its SHA-256."""
     blob = path.resolve()
-    is_named = blob.parent.name == "blobs" and SHA256.fullmatch(blob.name)
+    # Other files may be named after their object ID in Git, which can have 64 digits too.
+    is_weights = path.suffix in (".safetensors", ".gguf")
+    is_named = is_weights and blob.parent.name == "blobs" and SHA256.fullmatch(blob.name)
     return bytes.fromhex(blob.name) if is_named else file_digest(path)
 
 

@@ -60,7 +60,7 @@ class ModelListing(Message, frozen=True):
     """The files of a model, or the reason why the run does not send it."""
 
     files: Listing = Field(default_factory=dict)
-    commit: Annotated[str, Field(pattern=r"^[0-9a-f]{40}$")] | None = None
+    commit: Annotated[str, Field(pattern=r"^([0-9a-f]{40}|[0-9a-f]{64})$")] | None = None
     reason: str = ""
 
     @property

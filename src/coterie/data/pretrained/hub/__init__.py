@@ -1,5 +1,5 @@
 """Downloads from the Hugging Face Hub, or from the mirror that HF_ENDPOINT names, into its cache.
 
-`huggingface_hub` provides the addresses, the token and the connection. It is not left to transfer
-files, because it gives up after a few seconds of errors, and then deletes what has arrived.
+`huggingface_hub` sends all requests, retries them and transfers the files. This package checks the
+files' digests, which the library does not, and explains the library's errors.
 """

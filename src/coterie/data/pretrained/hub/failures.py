@@ -7,10 +7,7 @@ from __future__ import annotations
 
 import errno
 import re
-from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
-from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 from ssl import SSLCertVerificationError
 from typing import Any
@@ -20,8 +17,9 @@ from coterie.runs.log.event_text import printable
 
 MIRROR = "set HF_ENDPOINT to a mirror of the Hub"
 FAILED = "could not be downloaded, because"
-_TEMPORARY_STATUSES = {408, 425, 429, *range(500, 600)} - {501, 505}
+_TEMPORARY_STATUSES = {402, 408, 425, 429, *range(500, 600)} - {501, 505}
 _NO_ROUTE_STATUSES = {404, 405, 501}
+_EXPLAINED_STATUSES = {HTTPStatus.PAYMENT_REQUIRED, HTTPStatus.FORBIDDEN}
 _LISTING_PATH = re.compile("(?!.*/resolve/).*/api/(models|datasets)/")
 _UNCONNECTED = {"ConnectError", "ConnectTimeout", "ProxyError"}
 _INTERRUPTED = {"TimeoutException", "NetworkError", "RemoteProtocolError", "ShortResponse"}
@@ -70,15 +68,11 @@ class Failure:
     """Why a download has failed."""
 
     problem: str  # It follows the name of what was wanted, and ends with the remedy.
-    is_temporary: bool = False
-    is_unconnected: bool = False
-    is_disk_full: bool = False
-    is_forbidden: bool = False
-    wait_s: float = 0.0  # as the server demands
+    is_temporary: bool = False  # whether the same request may succeed later
 
     def error(self, subject: str) -> JobError:
         """Return the error for the user."""
-        kind = DownloadError if self.is_temporary or self.is_disk_full else JobError
+        kind = DownloadError if self.is_temporary else JobError
         return kind(f"{subject} {self.problem}")
 
 
@@ -100,7 +94,7 @@ def _classify_one(error: BaseException) -> Failure | None:
         return Failure(
             f"{FAILED} the disk is full ({error.strerror}). Free some space, or set HF_HOME to a "
             "folder on another disk.",
-            is_disk_full=True,
+            is_temporary=True,
         )
     if known := [name for name in names if name in _PERMANENT]:
         return Failure(_PERMANENT[known[0]] + _explanation(error))
@@ -116,21 +110,20 @@ def _classify_one(error: BaseException) -> Failure | None:
             f"{FAILED} the Hub cannot be reached ({quoted(error):.200}). Check your connection, "
             f"or {MIRROR}.",
             is_temporary=True,
-            is_unconnected=True,
         )
     if _INTERRUPTED.intersection(names):
         return Failure(
-            f"{FAILED} the connection keeps failing ({quoted(error):.200}). Run the command again "
-            f"to continue the download, or {MIRROR}.",
+            f"{FAILED} the connection keeps failing ({quoted(error):.200}). Run the command "
+            f"again, or {MIRROR}.",
             is_temporary=True,
         )
     return None
 
 
 def _explanation(error: BaseException) -> str:
-    """Quote why the server denies access, such as a pending approval or a token's permissions."""
+    """Quote why the server denies access, such as a pending approval or a used-up allowance."""
     response: Any = getattr(error, "response", None)
-    if getattr(response, "status_code", None) != HTTPStatus.FORBIDDEN:
+    if getattr(response, "status_code", None) not in _EXPLAINED_STATUSES:
         return ""
     text = response.headers.get("X-Error-Message") or getattr(error, "server_message", None)
     return f' The server says: "{printable(text):.400}"' if text else ""
@@ -138,12 +131,15 @@ def _explanation(error: BaseException) -> str:
 
 def _of_response(response: Any, explanation: str) -> Failure:
     status = response.status_code
-    wait_s = demanded_wait_s(response.headers)
     if status == HTTPStatus.TOO_MANY_REQUESTS:
-        when = f"in {wait_s:.0f} s" if wait_s else "later"
         problem = (
-            f"{FAILED} the Hub's rate limit was reached. Try again {when}, set HF_TOKEN to an "
+            f"{FAILED} the Hub's rate limit was reached. Try again later, set HF_TOKEN to an "
             f"access token for a higher limit, or {MIRROR}."
+        )
+    elif status == HTTPStatus.PAYMENT_REQUIRED:
+        problem = (
+            f"{FAILED} the download limit of your account on the Hub was reached (status 402). "
+            "Wait until it is renewed, or raise it in the account's billing settings."
         )
     elif status in _TEMPORARY_STATUSES:
         problem = f"{FAILED} the Hub responds with status {status}. Try again later, or {MIRROR}."
@@ -160,34 +156,7 @@ def _of_response(response: Any, explanation: str) -> Failure:
             f"{FAILED} the request was refused with status {status}. Check the name, that HF_TOKEN "
             f"is valid and may read it, and your proxy, or {MIRROR}."
         )
-    return Failure(
-        problem + explanation,
-        is_temporary=status in _TEMPORARY_STATUSES,
-        is_forbidden=status == HTTPStatus.FORBIDDEN,
-        wait_s=wait_s,
-    )
-
-
-def demanded_wait_s(headers: Mapping[str, str]) -> float:
-    """Return how long a response asks its client to wait.
-
-    >>> demanded_wait_s({"Retry-After": "7"}), demanded_wait_s({"Retry-After": "soon"})
-    (7.0, 0.0)
-    >>> demanded_wait_s({"RateLimit": '"api";r=20;t=90, "resolvers";r=0;t=55'})
-    55.0
-    """
-    waits_s = [0.0]
-    for limit in headers.get("RateLimit", "").split(","):
-        values = dict(re.findall(r";\s*([rt])\s*=\s*([0-9]+)", limit))
-        if values.get("r") == "0":
-            waits_s.append(float(values.get("t", 0)))
-    if (after := headers.get("Retry-After", "").strip()).isdecimal():
-        waits_s.append(float(after))
-    else:
-        with suppress(ValueError, OverflowError, TypeError):
-            now = parsedate_to_datetime(headers.get("Date", ""))  # This machine's clock may be off.
-            waits_s.append((parsedate_to_datetime(after) - now).total_seconds())
-    return max(waits_s)
+    return Failure(problem + explanation, is_temporary=status in _TEMPORARY_STATUSES)
 
 
 def _is_untrusted(error: BaseException | None) -> bool:

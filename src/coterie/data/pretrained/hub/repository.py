@@ -1,7 +1,9 @@
 """Lists a repository on the Hub, and downloads its files into the cache of `huggingface_hub`.
 
 That cache has a documented layout: `blobs/ETAG` holds a file, `snapshots/COMMIT/NAME` links to it,
-and `refs/BRANCH` holds a commit.
+and `refs/BRANCH` holds a commit. The library downloads into a staging folder, and a file enters the
+cache only after its digest was checked. So no other process can read a damaged file, and a killed
+process cannot leave one behind.
 """
 
 from __future__ import annotations
@@ -12,27 +14,26 @@ import json
 import os
 import re
 import shutil
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import asdict, dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from coterie.data.pretrained.download_lock import download_lock
-from coterie.data.pretrained.hub.failures import DamagedFile, classify
-from coterie.data.pretrained.hub.retries import PATIENCE_S, patiently
-from coterie.data.pretrained.hub.streams import NoRanges, stream
+from coterie.data.pretrained.hub.failures import DamagedFile, DownloadError, classify
+from coterie.data.pretrained.hub.timeouts import limit_timeouts
 from coterie.data.pretrained.model_cache import cache_folder
-from coterie.debug_log import log_fallback
-from coterie.errors import format_size
+from coterie.errors import format_size, quoted
 from coterie.machine.files.atomic_file import atomic_write, replace_file
 from coterie.machine.host.keep_awake import keep_awake
 
-COMMIT = re.compile("[0-9a-f]{40}")
-ETAG = re.compile("[0-9a-f]{40}|[0-9a-f]{64}")
-SHA256 = re.compile("[0-9a-f]{64}")  # Only large files have this kind of tag.
-PLAIN_PATH = re.compile(r"[^./\\:][^/\\:]*(/[^./\\:][^/\\:]*)*")  # It cannot leave its folder.
-MIN_SHOWN_BYTES = 8 << 20  # for a progress bar
+COMMIT = re.compile("[0-9a-f]{40}|[0-9a-f]{64}")  # Git uses SHA-1 or SHA-256.
+SHA1 = re.compile("[0-9a-f]{40}")
+SHA256 = re.compile("[0-9a-f]{64}")
+PLAIN_NAME = re.compile(r"[^./\\:][^/\\:]*")  # It cannot leave its folder.
+PLAIN_PATH = re.compile(f"{PLAIN_NAME.pattern}(/{PLAIN_NAME.pattern})*")
+STAGING = ".staging"
+LISTING_TIMEOUT_S = 30.0  # By default, the library would wait for a listing forever.
 
 
 @dataclass(frozen=True)
@@ -56,19 +57,16 @@ class Repository:
         """Return the same repository at a commit."""
         return Repository(self.name, commit, self.kind)
 
-    def listing(self, is_needed: bool = True) -> Listing:
-        """Return the contents. Without the Hub, a branch stands for the commit that it last had.
-
-        Args:
-            is_needed: Whether to wait for the Hub if the contents are not known.
-        """
+    def listing(self) -> Listing:
+        """Return the contents. Without the Hub, a branch stands for the commit that it last had."""
         from huggingface_hub.errors import RevisionNotFoundError
 
+        limit_timeouts()
         stored = self._stored_listing()
         if stored and stored.commit == self.revision:
             return stored
         try:
-            return patiently(self._list, self.name, PATIENCE_S if is_needed and not stored else 0)
+            return self._list()
         except Exception as error:
             if stored is None or isinstance(error, RevisionNotFoundError) or not classify(error):
                 raise
@@ -84,30 +82,30 @@ class Repository:
         return None
 
     def download(self, file: str, is_needed: bool = True) -> Path:
-        """Return a file in the cache. An interrupted download continues, even in a new process."""
-        from huggingface_hub import constants, get_hf_file_metadata
+        """Return a file in the cache, and download it if it is missing or outdated.
 
-        cached = self.cached(file)
-        if cached and COMMIT.fullmatch(self.revision or ""):
-            return cached
-        # Some mirrors fetch a file before they describe it, so their users raise this time-out.
-        describe = partial(get_hf_file_metadata, timeout=constants.HF_HUB_ETAG_TIMEOUT)
-        limit_s = PATIENCE_S if is_needed and not cached else 0
-        etag = ""
-        try:
-            found = patiently(lambda: describe(self.url(file)), self.name, limit_s)
-            etag = found.etag or ""
-            with suppress(NoRanges):
-                if path := self._resume(file, found.commit_hash or "", etag, found.size):
-                    return path
-        except Exception as error:
-            failure = classify(error)
-            if cached and (failure is None or failure.is_temporary):
-                return cached
-            if failure is None or failure.is_temporary or failure.is_disk_full:
-                raise
-            log_fallback(f"{file} is downloaded by huggingface_hub.")
-        return self._download_with_library(file, etag, cached)
+        Args:
+            file: Its path in the repository.
+            is_needed: Whether the library retries if the Hub cannot be reached.
+        """
+        from huggingface_hub import constants, get_hf_file_metadata
+        from huggingface_hub.errors import FileMetadataError
+
+        limit_timeouts()
+        if path := self._current(file):
+            return path
+        timeout_s = constants.HF_HUB_ETAG_TIMEOUT
+        metadata = get_hf_file_metadata(
+            self.url(file), timeout=timeout_s, retry_on_errors=is_needed
+        )
+        commit = metadata.commit_hash or ""
+        etag = metadata.etag or ""
+        if not (COMMIT.fullmatch(commit) and PLAIN_NAME.fullmatch(etag)):
+            raise FileMetadataError  # Both become parts of paths.
+        pinned = self.at(commit)
+        path = pinned.cached(file) or pinned._fetch(file, etag, metadata.size or 0)
+        self.remember(commit)
+        return path
 
     def remember(self, commit: str) -> None:
         """Make the revision stand for this commit whenever the Hub cannot be reached."""
@@ -135,11 +133,12 @@ class Repository:
         return Path(constants.HF_HUB_CACHE, "--".join([f"{self.kind}s", *self.name.split("/")]))
 
     def _list(self) -> Listing:
-        from huggingface_hub import HfApi
+        from huggingface_hub import HfApi, constants
         from huggingface_hub.errors import FileMetadataError
 
+        timeout_s = max(LISTING_TIMEOUT_S, constants.HF_HUB_ETAG_TIMEOUT)
         try:
-            info = HfApi().repo_info(self.name, **self._options)
+            info = HfApi().repo_info(self.name, timeout=timeout_s, **self._options)
         except (json.JSONDecodeError, LookupError, TypeError) as error:
             raise FileMetadataError from error
         if not COMMIT.fullmatch(info.sha or ""):
@@ -157,77 +156,94 @@ class Repository:
             return Listing(**json.loads(_listing_file(commit).read_bytes()))
         return None
 
-    def _download_with_library(self, file: str, etag: str, cached: Path | None) -> Path:
-        """Let the library try, which knows more servers and remembers which files do not exist."""
+    def _current(self, file: str) -> Path | None:
+        """Return a cached file, unless the Hub says that its branch has moved on."""
+        from huggingface_hub import hf_hub_download
+
+        cached = self.cached(file)
+        if cached is None or COMMIT.fullmatch(self.revision or ""):
+            return cached
+        commit = hf_hub_download(self.name, file, dry_run=True, **self._options).commit_hash
+        if path := self.at(commit).cached(file):
+            self.remember(commit)
+        return path
+
+    def _fetch(self, file: str, etag: str, num_bytes: int) -> Path:
+        """Put a file of this commit into the cache."""
         from huggingface_hub import hf_hub_download
 
         blob = self._folder / "blobs" / etag
-        is_checked = SHA256.fullmatch(etag) and not blob.exists()
-        fetch = partial(hf_hub_download, self.name, file, **self._options)
+        # The folder depends only on the file's name, so the next attempt finds what is left in it.
+        staging = self._folder / STAGING / hashlib.sha256(file.encode()).hexdigest()[:16]
+        staging.parent.mkdir(parents=True, exist_ok=True)
+        with download_lock(staging, "HF_HUB_CACHE"):
+            shutil.rmtree(staging, ignore_errors=True)
+            if blob.exists():
+                # Another commit or process has provided the content, so the library only links it.
+                hf_hub_download(self.name, file, **self._options)
+            else:
+                _check_free_space(self._folder, num_bytes)
+                try:
+                    _move_to_blob(self._download_checked(file, etag, staging), blob)
+                finally:
+                    shutil.rmtree(staging, ignore_errors=True)
+            path = self.snapshot(str(self.revision)) / file
+            _link(path, blob)
+        return path
+
+    def _download_checked(self, file: str, etag: str, folder: Path) -> Path:
+        """Download a file into a folder, or raise DamagedFile if it differs from its ETag."""
+        from huggingface_hub import hf_hub_download
+
         try:
-            path = Path(patiently(fetch, self.name))
-        except OSError as error:
-            if type(error) is OSError and error.errno is None and classify(error) is None:
-                raise DamagedFile.named(f"{self.name}/{file}") from error  # It had the wrong size.
-            raise
-        if is_checked and path != cached and not _has_etag(path, etag):
-            path.unlink()
-            blob.unlink(missing_ok=True)
+            with keep_awake():
+                path = Path(hf_hub_download(self.name, file, local_dir=folder, **self._options))
+        except Exception as error:
+            if classify(error):
+                raise
+            # A wrong size and the errors of the Xet client have no types of their own.
+            if "Consistency check failed" in str(error):
+                raise DamagedFile.named(f"{self.name}/{file}") from error
+            raise DownloadError(
+                f"The file {self.name}/{file} could not be downloaded ({quoted(error):.200}). Run "
+                "the command again. If your network blocks the Hub's Xet storage, set "
+                "HF_HUB_DISABLE_XET=1."
+            ) from error
+        if not _matches_etag(path, etag):
             raise DamagedFile.named(f"{self.name}/{file}")
-        if ETAG.fullmatch(etag) and path != cached and blob.with_suffix(".incomplete").exists():
-            with download_lock(blob, "HF_HUB_CACHE"):
-                blob.with_suffix(".incomplete").unlink(missing_ok=True)
-        return path
-
-    def _resume(self, file: str, commit: str, etag: str, num_bytes: int | None) -> Path | None:
-        """Complete a file, or return None if the server describes it in an unusual way."""
-        is_usual = COMMIT.fullmatch(commit) and ETAG.fullmatch(etag) and PLAIN_PATH.fullmatch(file)
-        if not is_usual or num_bytes is None:
-            return None
-        path = self.snapshot(commit) / file
-        blob = self._folder / "blobs" / etag
-        if not path.exists():
-            blob.parent.mkdir(parents=True, exist_ok=True)
-            with download_lock(blob, "HF_HUB_CACHE"):
-                if not (path.exists() or blob.exists()):
-                    _fill(blob, self.at(commit).url(file), num_bytes, f"{self.name}/{file}")
-                _link(path, blob)
-        self.remember(commit)
         return path
 
 
-def _fill(blob: Path, url: str, num_bytes: int, what: str, may_repeat: bool = True) -> None:
-    from huggingface_hub.utils import tqdm
-
-    draft = blob.with_suffix(".incomplete")
-    start = draft.stat().st_size if draft.exists() else 0
-    if (free_bytes := shutil.disk_usage(blob.parent).free) < num_bytes - start:
-        needed, free = (format_size(each, "MB") for each in (num_bytes - start, free_bytes))
-        raise OSError(errno.ENOSPC, f"{needed} are needed in {blob.parent}, but {free} are free")
-    is_hidden = num_bytes < MIN_SHOWN_BYTES or None  # None hides it only outside a terminal.
-    shown = {"desc": what.rpartition("/")[2], "unit": "B", "unit_scale": True, "disable": is_hidden}
-    with (
-        keep_awake(),
-        draft.open("ab") as file,
-        tqdm(total=num_bytes, initial=start, leave=False, **shown) as bar,
-        closing(stream(url, range(start, num_bytes), what, is_end=True)) as chunks,
-    ):
-        for chunk in chunks:
-            bar.update(file.write(chunk))
-        file.flush()
-        os.fsync(file.fileno())
-    # A small file that an earlier process has begun cannot be checked, but is cheap to repeat.
-    if _has_etag(draft, blob.name) if SHA256.fullmatch(blob.name) else not start:
-        return replace_file(draft, blob)
-    draft.unlink()
-    if not may_repeat:
-        raise DamagedFile.named(what)
-    return _fill(blob, url, num_bytes, what, may_repeat=False)
+def _check_free_space(folder: Path, num_bytes: int) -> None:
+    """Fail before the download. The library would only warn, and then fill the disk."""
+    free_bytes = shutil.disk_usage(folder).free
+    if free_bytes < num_bytes:
+        needed = format_size(num_bytes, "MB")
+        free = format_size(free_bytes, "MB")
+        raise OSError(errno.ENOSPC, f"{needed} are needed in {folder}, but {free} are free")
 
 
-def _has_etag(path: Path, etag: str) -> bool:
+def _matches_etag(path: Path, etag: str) -> bool:
+    """Return whether a file has this digest. An ETag that is no digest matches every file."""
+    if not (SHA1.fullmatch(etag) or SHA256.fullmatch(etag)):
+        return True
+    algorithm = "sha256" if SHA256.fullmatch(etag) else "sha1"
+    # The ETag of a large file hashes its content. That of a small file is its object ID in Git.
+    git_header = b"blob %d\0" % path.stat().st_size
+    return any(_digest(path, algorithm, prefix) == etag for prefix in (b"", git_header))
+
+
+def _digest(path: Path, algorithm: str, prefix: bytes) -> str:
+    hasher = hashlib.new(algorithm, prefix, usedforsecurity=False)
     with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest() == etag
+        return hashlib.file_digest(file, lambda: hasher).hexdigest()
+
+
+def _move_to_blob(path: Path, blob: Path) -> None:
+    blob.parent.mkdir(exist_ok=True)
+    # A blob is never checked again, so a power failure must not leave a partial one.
+    with atomic_write(blob, is_durable=True) as draft:
+        replace_file(path, draft)
 
 
 def _link(path: Path, blob: Path) -> None:
