@@ -7,9 +7,10 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.autograd.graph import saved_tensors_hooks
+from torch.autograd.graph import save_on_cpu, saved_tensors_hooks
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
+from coterie.errors import TrainingError
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.losses.model_calls import ModelCalls, leaving_no_trace
 from tests.support import plain_loops as loops
@@ -107,6 +108,32 @@ def test_offloaded_activations_are_left_to_the_backward_pass(name):
             return script(name, accumulate=3)(me)
 
     assert_exact(train, may_cut=True)
+
+
+def offloading_script(accumulate, offloading=None):
+    """Return a script whose mean is a sum times an offloaded tensor."""
+
+    def by_inverse_count(out, y, step):
+        with offloading or saved_tensors_hooks(lambda each: [each.detach()], list.pop):
+            return (out - y).square().sum() * (1 / torch.tensor(len(y)))
+
+    return script(by_inverse_count, accumulate)
+
+
+def test_an_offloaded_factor_is_exact_if_it_is_readable_declared_or_irrelevant():
+    assert_exact(offloading_script(1), may_cut=True)
+    expected = script(lambda out, y, _: (out - y).square().sum() / len(y), 3)(None)
+    for train, reduction in (
+        (offloading_script(3, save_on_cpu()), "auto"),
+        (offloading_script(3), "mean"),
+    ):
+        for agent in run_shared(train, loss_reduction=reduction)[0]:
+            torch.testing.assert_close(agent.result, expected, atol=2e-6, rtol=1e-5)
+
+
+def test_agents_stop_if_an_unreadable_factor_decides_the_weights_of_micro_batches():
+    with pytest.raises(TrainingError, match="saved-tensor hook"):
+        run_shared(offloading_script(3))
 
 
 def test_a_trial_leaves_the_gradients_as_they_were():

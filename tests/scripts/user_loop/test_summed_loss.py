@@ -4,8 +4,10 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.autograd.graph import save_on_cpu, saved_tensors_hooks
 from torch.utils.data import DataLoader, TensorDataset
 
+from coterie.errors import TrainingError
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.losses.summed_loss import (
     LoaderSizes,
@@ -138,3 +140,76 @@ def test_alone_the_uneven_batches_of_a_summed_loss_are_not_reweighted():
         model(x).sum().backward()
         optimizer.step()
     torch.testing.assert_close(model.weight[0], -X.sum(0))
+
+
+def offloaded_once():
+    """Offload activations to a store that returns each of them once, as Unsloth does."""
+    return saved_tensors_hooks(lambda each: [each.detach()], list.pop)
+
+
+def count_of(x):
+    return torch.tensor(float(len(x)))
+
+
+SCALED_BY_TENSORS = {
+    "inverse count": lambda out: out.sum() * (1 / count_of(out)),
+    "count": lambda out: out.sum() / count_of(out),
+    "normalised weights": lambda out: (out[:, 0] * (torch.ones(len(out)) / len(out))).sum(),
+    "weighted sum": lambda out: out.sum() * torch.tensor(0.5),
+    "halved sum": lambda out: out.sum() / torch.tensor(2.0),
+}
+
+
+def weights_after_step(loss_of, accumulate, offloading, me=None):
+    """Train on batches of 14 and 6 samples, or in plain Python on all 20 without `accumulate`."""
+    model = nn.Linear(6, 1, bias=False).double()
+    nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    loader = DataLoader(TensorDataset(X), batch_size=14 if accumulate else 20)
+    if accumulate:
+        me = me or SingleAgent()
+        model, optimizer, loader = me.prepare(model, optimizer, loader, accumulate=accumulate)
+    for (x,) in loader:
+        with offloading():
+            loss = loss_of(model(x))
+        loss.backward()
+        optimizer.step()
+    return model.weight.detach()
+
+
+@pytest.mark.parametrize("name", SCALED_BY_TENSORS)
+def test_a_factor_that_pytorch_has_offloaded_is_read(name):
+    loss_of = SCALED_BY_TENSORS[name]
+    divisor = 1 if name.endswith("sum") else 2  # Scripts divide a mean by `accumulate`.
+    found = weights_after_step(lambda out: loss_of(out) / divisor, 2, save_on_cpu)
+    torch.testing.assert_close(found, weights_after_step(loss_of, None, save_on_cpu))
+
+
+@pytest.mark.parametrize("name", SCALED_BY_TENSORS)
+def test_an_unreadable_factor_of_a_sum_is_not_guessed(name):
+    with pytest.raises(TrainingError, match=r"saved-tensor hook.*loss_reduction=mean\|sum"):
+        weights_after_step(SCALED_BY_TENSORS[name], 2, offloaded_once)
+
+
+def test_a_stated_weight_shows_that_a_loss_is_a_mean():
+    me = SingleAgent()
+
+    def weighed(out):
+        me.weigh(len(out))
+        return SCALED_BY_TENSORS["inverse count"](out) / 2
+
+    expected = weights_after_step(torch.mean, None, offloaded_once)
+    torch.testing.assert_close(weights_after_step(weighed, 2, offloaded_once, me), expected)
+
+
+@pytest.mark.parametrize(
+    "loss_of",
+    [
+        lambda out: out.mean() * torch.tensor(0.5),
+        lambda out: out.sum() * (1 / count_of(out)).item(),
+        lambda out: (out * torch.full_like(out, 0.5)).sum() / len(out),
+    ],
+)
+def test_an_unreadable_factor_does_not_matter_for_a_known_mean(loss_of):
+    found = weights_after_step(lambda out: loss_of(out) / 2, 2, offloaded_once)
+    torch.testing.assert_close(found, weights_after_step(loss_of, None, offloaded_once))

@@ -192,6 +192,18 @@ def saved_by(node: Any, name: str, *default: Any) -> Any:
     return _node_attribute(node, f"_saved_{name}", *default)
 
 
+def saved_on_cpu_by(node: Any, name: str) -> Any:
+    """Return a copy of a tensor that PyTorch's `save_on_cpu` has packed, or else None.
+
+    Unlike other hooks, this one is known to return a tensor any number of times.
+    """
+    hook = getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", None)
+    origin = f"{getattr(hook, '__module__', '')}.{getattr(hook, '__qualname__', '')}"
+    if not origin.startswith("torch.autograd.graph.save_on_cpu."):
+        return None
+    return _node_attribute(node, f"_saved_{name}")
+
+
 def _node_attribute(node: Any, name: str, *default: Any) -> Any:
     """Return the default only for a node that lacks an attribute which other nodes have."""
     if default and _has_any_node(name):

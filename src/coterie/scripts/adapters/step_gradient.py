@@ -8,6 +8,7 @@ the fraction of the batch's targets that the part holds.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,9 +19,11 @@ from coterie.scripts.user_loop.losses.autograd_graph import StandardLoss
 from coterie.scripts.user_loop.losses.cut_trial import Combine
 from coterie.scripts.user_loop.losses.loss_check import UNEVEN, LossCheck
 from coterie.scripts.user_loop.losses.summed_loss import (
+    OFFLOADED,
     LoaderSizes,
     Reduction,
     SummedLosses,
+    UnreadableFactor,
 )
 from coterie.scripts.user_loop.steps.gradient_edits import rescaling
 from coterie.scripts.user_loop.steps.step_share import Share
@@ -106,8 +109,17 @@ class StepGradient:
             self._run(loss, 1 / self._share.fraction, run)
             return
         num_samples = len(part.own) * part.num_copies
-        sums = SummedLosses(reduction, self._sizes)
-        with sums.scaled(loss, num_samples, len(part.batch) / num_samples) as is_sum:
+        with ExitStack() as stack:
+            sums = SummedLosses(reduction, self._sizes)
+            factor = len(part.batch) / num_samples
+            try:
+                is_sum = stack.enter_context(sums.scaled(loss, num_samples, factor))
+            except UnreadableFactor:
+                if not self._check.settings.is_exact:
+                    raise
+                # The check discards this step, which is repeated with whole micro-batches.
+                self._check.refuse(OFFLOADED)
+                is_sum = False
             divisor = _Divisor(part, len(part.own)) if is_sum else self._divisor(part, loss)
             before = self.loss
             if divisor.value and self._num_batches == 1:

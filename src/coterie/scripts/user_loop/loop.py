@@ -538,6 +538,8 @@ class ScriptLoop(StepSupply):
         scale = step.current.scale
         num_leased = len(self._request.positions) * step.batches.samples_per_position
         factor = self.batch_ratio * num_leased / len(step.parts) / num_samples / scale
+        if reduction == "auto" and self.accumulate == self.batch_ratio == 1 and factor == 1:
+            reduction = "mean"  # Nothing is weighted, so a sum need not be recognised.
         if reduction == "auto" and step.batches.is_whole:  # weigh it as a script that runs alone
             reduction = "sum" if self.summed_losses.find(loss, num_samples)[1] else "mean"
         sums = self.summed_losses if reduction == "auto" else SummedLosses(reduction)

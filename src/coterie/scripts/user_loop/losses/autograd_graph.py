@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from coterie.machine.dependencies.torch_internals import result_dtypes, saved_by
+from coterie.machine.dependencies.torch_internals import result_dtypes, saved_by, saved_on_cpu_by
 
 Node = Any
 SUM_REDUCTION = 2  # as torch's loss functions save it
@@ -61,8 +61,10 @@ def is_scaling(node: Node) -> bool:
 
 
 def constant_of(node: Node) -> Any:
-    """Return the number or tensor by which a node scales its input, or None if it is offloaded."""
-    return saved_by(node, "self" if operands(node)[0] is None else "other")
+    """Return the number or tensor by which a node scales its input, or None if it is unreadable."""
+    name = "self" if operands(node)[0] is None else "other"
+    constant = saved_by(node, name)
+    return saved_on_cpu_by(node, name) if constant is None else constant
 
 
 def is_gathered(root: Node) -> bool:

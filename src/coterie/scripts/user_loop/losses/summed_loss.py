@@ -15,6 +15,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from coterie.errors import TrainingError
 from coterie.machine.dependencies.torch_internals import saved_by
 from coterie.scripts.user_loop.losses.autograd_graph import (
     LOSS_SCALING,
@@ -39,6 +40,18 @@ _OF_PENALTIES = {
     *("Cat", "Slice", "Select", "Sum", "Mean", "LinalgVectorNorm", "Softmax", "LogSoftmax"),
     *("Sigmoid", "LogSigmoid", "Tanh", "Hardtanh", "Softplus", "Log1P", "Expm1", "Reciprocal"),
 }
+
+
+OFFLOADED = "the loss scales a sum by a tensor that a saved-tensor hook has offloaded"
+OFFLOADED_ERROR = (
+    f"Coterie cannot tell whether the loss is a mean or a sum over the batch, because {OFFLOADED}. "
+    'Declare it with `--set loss_reduction=mean|sum` or `me.prepare(..., reduction="mean")`, or '
+    "compute the loss outside the hook."
+)
+
+
+class UnreadableFactor(TrainingError):
+    """Only the value of an offloaded tensor would show whether a loss is a mean or a sum."""
 
 
 @dataclass(frozen=True)
@@ -68,6 +81,8 @@ class SummedLosses:
     def find(self, loss: Tensor, num_samples: int) -> tuple[list[Node], bool]:
         """Return the sums in the loss of some samples, and whether it has no other such terms.
 
+        Raises UnreadableFactor if that depends on a tensor that a hook has offloaded.
+
         >>> layer = torch.nn.Linear(3, 1)
         >>> total, penalty = layer(torch.ones(5, 3)).sum(), layer.weight.square().sum()
         >>> [SummedLosses().find(loss, 5)[1] for loss in (total + penalty, total / 5)]
@@ -76,17 +91,36 @@ class SummedLosses:
         if self._reduction in ("mean", "sum"):
             return ([loss.grad_fn], True) if self._reduction == "sum" else ([], False)
 
+        found = self._find(loss, num_samples, unreadable_normalises=False)
+        # An unreadable factor is harmless if a weight and a count would give the same sums.
+        if found[0] and found != self._find(loss, num_samples, unreadable_normalises=True):
+            raise UnreadableFactor(OFFLOADED_ERROR)
+        return found
+
+    def _find(
+        self, loss: Tensor, num_samples: int, unreadable_normalises: bool
+    ) -> tuple[list[Node], bool]:
         accumulation = self._division_by_accumulate(loss)
+
+        def normalises(node: Node, is_inside_sum: bool = False) -> bool:
+            verdict = self._normalises(node, num_samples, is_inside_sum)
+            return unreadable_normalises if verdict is None else verdict
+
+        def is_plain_sum(node: Node) -> bool:
+            if not sums_values(node) or is_gathered(node):
+                return False
+            inner = walk(children(node)[0], is_scaling) if kind(node) == "Sum" else ()
+            return not any(is_scaling(n) and normalises(n, is_inside_sum=True) for n in inner)
 
         def is_linear(node: Node) -> bool:
             if kind(node) in ("Sum", "Mean"):
                 return not _reduces_batch(node, num_samples)
-            is_weight = is_scaling(node) and not self._normalises(node, num_samples)
+            is_weight = is_scaling(node) and not normalises(node)
             return is_weight or node is accumulation or kind(node) in _LINEAR
 
         terms = [n for n in walk(loss.grad_fn, is_linear) if not is_linear(n)]
         terms = [node for node in terms if depends_on_samples(node)]
-        sums = [node for node in terms if self._is_plain_sum(node, num_samples)]
+        sums = [node for node in terms if is_plain_sum(node)]
         return sums, 0 < len(sums) == len(terms)
 
     def step_divisor(self, loss: Tensor, num_samples: int, num_step_samples: int) -> float | None:
@@ -128,19 +162,13 @@ class SummedLosses:
         found = (n for n in walk(loss.grad_fn, is_scaling) if kind(n) == "Div" and is_scaling(n))
         return next((node for node in found if constant_of(node) == sizes.accumulate), None)
 
-    def _is_plain_sum(self, node: Node, num_samples: int) -> bool:
-        if not sums_values(node) or is_gathered(node):
-            return False
-        inner = walk(children(node)[0], is_scaling) if kind(node) == "Sum" else ()
-        return not any(is_scaling(n) and self._normalises(n, num_samples, True) for n in inner)
-
-    def _normalises(self, node: Node, num_samples: int, is_inside_sum: bool = False) -> bool:
-        """Return whether a scaling seems to turn a sum into a mean."""
+    def _normalises(self, node: Node, num_samples: int, is_inside_sum: bool) -> bool | None:
+        """Return whether a scaling seems to turn a sum into a mean, or None if it is unreadable."""
         # torch's own loss functions use the variant 1 for constants, such as label smoothing.
         if LOSS_SCALING in node.metadata or type(node).__name__ == "MulBackward1":
             return False
-        if (constant := constant_of(node)) is None:  # It is a tensor, and so probably a count.
-            return kind(node) == "Div"
+        if (constant := constant_of(node)) is None:
+            return None
         values = torch.as_tensor(constant).detach().float().abs()
         if values.numel() != 1 and kind(node) == "Mul":  # weights that add up to one
             return abs(float(values.sum()) - 1) < 1e-3 and float(values.max()) < 1

@@ -19,7 +19,7 @@ from torch.utils.data import IterableDataset
 
 from coterie.errors import TrainingError
 from coterie.scripts.user_loop.batches.read_ahead import EARLY_STEP_ERROR, BatchTracer, Pace
-from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, SummedLosses
+from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, SummedLosses, UnreadableFactor
 from coterie.scripts.user_loop.proxies import (
     GradientVersions,
     LoaderProxy,
@@ -59,6 +59,7 @@ class AccumulatingLoader(LoaderProxy):
         self._is_last = True
         self.is_gradient_used = True  # in a step, or cleared
         self.summed_losses = SummedLosses()
+        self._is_weight_declared = False  # whether the script calls `me.weigh`
         self._has_run_backward = False  # in the last iteration
         self._waiting = deque[_Fetched]()  # fetched before the script was done with earlier ones
         self._is_trained = True  # whether the current batch has had a backward pass
@@ -86,15 +87,23 @@ class AccumulatingLoader(LoaderProxy):
         step_size = self._size * self._num_per_step
         is_ahead = self._pace is Pace.AHEAD and self.weights.stated is None
         has_step_divisor = is_ahead and self.summed_losses.step_divisor(loss, size, step_size)
-        with self.summed_losses.scaled(loss, size, 1.0) as is_sum:
-            self.weights.is_summed = is_sum or bool(has_step_divisor)
-            self._has_run_backward = self._is_trained = self._has_new_gradient = True
-            yield
+        self.weights.is_summed = bool(has_step_divisor) or self._is_sum(loss, size)
+        self._has_run_backward = self._is_trained = self._has_new_gradient = True
+        yield
+
+    def _is_sum(self, loss: Tensor, num_samples: int) -> bool:
+        try:
+            return self.summed_losses.find(loss, num_samples)[1]
+        except UnreadableFactor:
+            if not self._is_weight_declared:
+                raise
+            return False  # `me.weigh` states the divisor of a mean.
 
     def weigh(self, weight: float) -> None:
         """Set the weight of the batch to which the next backward pass belongs."""
         self._advance()
         self.weights.state(weight)
+        self._is_weight_declared = True
 
     def note_step_call(self, has_closure: bool) -> None:
         """Stop queueing batches if the script has not fetched any early before its first step."""
