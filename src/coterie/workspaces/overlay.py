@@ -22,6 +22,7 @@ from coterie.debug_log import log_fallback
 from coterie.errors import JobError
 from coterie.machine.dependencies.installer import PYTHON, Installer, InstallError, failure_reason
 from coterie.machine.dependencies.libraries import MODEL_LIBRARIES
+from coterie.machine.files.eviction import CacheEntry, evict_oldest
 from coterie.machine.files.file_locks import lock
 from coterie.machine.processes.child_process import describe_exit, kill_group, start_process
 from coterie.machine.processes.python_command import code_command
@@ -212,15 +213,15 @@ def _forward(script: Path, python: Path) -> None:
 
 def _trim(kept: Path) -> None:
     """Remove unfinished entries, and the least recently used ones beyond the size limit."""
-    finished = []
+    finished: dict[Path, CacheEntry[Path]] = {}
     for ready in kept.parent.glob(f"*/*/{READY}"):
         with suppress(OSError, ValueError):
-            finished.append((ready.stat().st_mtime, int(ready.read_text()), ready.parents[1]))
-    finished.sort(reverse=True)
-    while sum(size_bytes for _, size_bytes, _ in finished) > MAX_CACHE_BYTES:
-        finished.pop()
+            finished[ready] = (ready.stat().st_mtime, int(ready.read_text()), ready)
+    used_bytes = sum(num_bytes for _, num_bytes, _ in finished.values())
+    # An evicted entry is deleted below together with the unfinished ones, unless a job uses it.
+    evict_oldest(list(finished.values()), finished.pop, used_bytes - MAX_CACHE_BYTES)
     entries = {file.with_suffix("") for file in kept.parent.glob("*.use")}
-    for entry in entries - {kept, *(entry for _, _, entry in finished)}:
+    for entry in entries - {kept, *(ready.parents[1] for ready in finished)}:
         with suppress(OSError), entry.with_suffix(".use").open("ab") as in_use:
             if lock(in_use.fileno()):
                 for ready in entry.glob(f"*/{READY}"):

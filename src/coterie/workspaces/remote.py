@@ -15,6 +15,7 @@ from filelock import FileLock
 
 from coterie.config.project_files import is_in_project
 from coterie.errors import JobError
+from coterie.machine.files.eviction import evict_oldest
 from coterie.runs.folder.liveness import file_age_s
 from coterie.runs.folder.written_files import JOINED_FOLDER, WrittenFiles, key_of
 from coterie.transport.fetch.download import Block, Download, list_blocks
@@ -227,12 +228,11 @@ def _top_folders() -> dict[str, str]:
 
 def _trim(cache: Path) -> None:
     """Delete the least recently used content beyond the limit, and abandoned workspaces."""
-    files = sorted(tree.scan(cache).items(), key=lambda each: -each[1].mtime_ns)
-    used_bytes = sum(item.num_bytes for _, item in files)
+    files = tree.scan(cache)
+    used_bytes = sum(item.num_bytes for item in files.values())
     room_bytes = min(MAX_CACHE_BYTES, (shutil.disk_usage(cache).free + used_bytes) // 4)
-    for name, item in files:
-        if (room_bytes := room_bytes - item.num_bytes) < 0:
-            tree.remove(cache / name)
+    entries = [(item.mtime_ns, item.num_bytes, cache / name) for name, item in files.items()]
+    evict_oldest(entries, tree.remove, used_bytes - room_bytes)
     for path in cache.parent.glob("job-*"):
         with suppress(OSError):
             if file_age_s(path) > KEPT_S:

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 from coterie.errors import CoterieError
 from coterie.machine.files.cache_space import IMAGES
 from coterie.machine.files.cache_space import cache_folder as cache_folder
+from coterie.machine.files.eviction import evict_oldest
 
 if TYPE_CHECKING:
     from filelock import BaseFileLock
@@ -111,11 +112,16 @@ def cached_models() -> list[CachedModel]:
 def trim_cache(kind: str, max_bytes: int) -> None:
     """Delete the least recently used folders of one kind, until the others fit into a size."""
     folders = filter(Path.is_dir, (cache_folder() / kind).glob("*"))
-    entries = [_measure(folder.name, (folder,)) for folder in folders]
-    for entry in sorted(entries, key=lambda each: -each.last_used_s):
-        if (max_bytes := max_bytes - entry.num_bytes) < 0:
-            with suppress(CoterieError):
-                entry.remove()
+    models = [_measure(folder.name, (folder,)) for folder in folders]
+    entries = [(model.last_used_s, model.num_bytes, model) for model in models]
+    used_bytes = sum(model.num_bytes for model in models)
+    evict_oldest(entries, _remove_unless_locked, used_bytes - max_bytes)
+
+
+def _remove_unless_locked(model: CachedModel) -> None:
+    # A locked folder counts as removed, so that it does not push a newer one out of the cache.
+    with suppress(CoterieError):
+        model.remove()
 
 
 def _measure(name: str, folders: tuple[Path, ...]) -> CachedModel:

@@ -11,7 +11,7 @@ import shutil
 import threading
 import time
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -20,6 +20,7 @@ from coterie.data.pretrained.model_cache import NAME_FILE, mark_used
 from coterie.errors import JobError
 from coterie.machine.compute.memory_limit import parse_size
 from coterie.machine.files.cache_space import IMAGES, NO_SPACE, cache_folder, num_free_files
+from coterie.machine.files.eviction import CacheEntry, evict_oldest
 from coterie.runs.folder.written_files import JOB_CACHE_VARIABLE
 
 LIMIT_VARIABLE = "COTERIE_IMAGE_CACHE"
@@ -30,7 +31,6 @@ CHECKSUM_BYTES = 4
 BLOCK_BYTES = 4096  # A file takes whole blocks of the disk.
 NUM_PORTIONS = 16  # Other processes also write, so each takes its room in portions of the limit.
 CLOCK_MARGIN_S = 2.0  # File systems round the time of a file.
-Entry = tuple[float, int, str]
 
 
 def image_cache_limit_bytes() -> int:
@@ -116,7 +116,7 @@ class ImageCache:
             was_full = self._is_full
             self._is_full = True
             if is_over_quota and not was_full:  # The reserve was not really free.
-                _delete(_entries(self._folder.parent), RESERVE_BYTES, RESERVE_FILES)
+                evict_oldest(_entries(self._folder.parent), os.unlink, RESERVE_BYTES, RESERVE_FILES)
 
     def _path(self, digest: bytes) -> str:
         name = digest.hex()
@@ -147,24 +147,12 @@ class ImageCache:
         lacking_bytes = num_wanted * self._entry_bytes - room_bytes
         if lacking_bytes > 0 or num_files < num_wanted:
             old = (entry for entry in _entries(root) if entry[0] < self._opened_s)
-            freed_bytes, num_freed = _delete(old, lacking_bytes, num_wanted - num_files)
+            freed_bytes, num_freed = evict_oldest(
+                old, os.unlink, lacking_bytes, num_wanted - num_files
+            )
             room_bytes += freed_bytes
             num_files += num_freed
         return min(num_wanted, room_bytes // self._entry_bytes, num_files)
-
-
-def _delete(entries: Iterable[Entry], wanted_bytes: int, num_wanted: int) -> tuple[int, int]:
-    """Delete the oldest images until enough bytes and files are free, and return both amounts."""
-    freed_bytes = 0
-    num_freed = 0
-    for _, size, path in sorted(entries):
-        if freed_bytes >= wanted_bytes and num_freed >= num_wanted:
-            break
-        with suppress(OSError):
-            os.unlink(path)
-            freed_bytes += size
-            num_freed += 1
-    return freed_bytes, num_freed
 
 
 def _new_file(path: str) -> BinaryIO:
@@ -178,7 +166,7 @@ def _new_file(path: str) -> BinaryIO:
     return open(path, "xb")
 
 
-def _entries(root: Path) -> Iterator[Entry]:
+def _entries(root: Path) -> Iterator[CacheEntry[str]]:
     """Yield the last use, the size on disk and the path of each image below a folder."""
     for folder, _, names in os.walk(root):
         if Path(folder) == root:  # Only lock files lie here.
