@@ -27,8 +27,8 @@ from coterie.llm.models.tiny_copy import MAX_PARAMS
 from coterie.llm.training.attention import is_packed, use_fused_attention
 from coterie.llm.training.chunked_loss import chunked_loss
 from coterie.llm.training.fused_layers import fuse_layers
-from coterie.llm.training.loss import autocast
 from coterie.llm.training.step_memory import chunk_tokens
+from coterie.machine.compute.precision import autocast
 from coterie.machine.compute.torch_device import avoid_cudnn_attention
 from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.dependencies.torch_modules import base_model

@@ -9,11 +9,12 @@ from torch import Tensor, nn
 
 from coterie.errors import JobError
 from coterie.llm.models.skeleton import placeholder, tensors_of
+from coterie.machine.compute.precision import autocast
 from coterie.model_split import Shard
 from coterie.shards.disk_tensors import DiskTensors
 from coterie.shards.loading import own_tensors
 from coterie.shards.passes import Forward, PartialPasses
-from coterie.tasks.mixed_precision import autocast, widened
+from coterie.tasks.mixed_precision import widened
 from coterie.tasks.outputs import extract_predictions
 from coterie.tasks.supervised import Supervised
 from coterie.types import Batch

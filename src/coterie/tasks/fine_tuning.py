@@ -55,7 +55,10 @@ from coterie.llm.training_data.chat_examples import (
 )
 from coterie.machine.compute.less_memory import with_less_memory
 from coterie.machine.compute.memory_limit import own_limit_bytes, share_bytes
-from coterie.machine.compute.precision import dtype_name, is_slow, training_dtype
+from coterie.machine.compute.precision import (
+    slow_setting_warning,
+    training_dtype,
+)
 from coterie.machine.compute.torch_device import best_device, device_free_bytes, used_bytes
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.model_split import Training, describe_compact_state
@@ -302,14 +305,9 @@ class LanguageModel:
 
     def remarks(self, model: nn.Module) -> Sequence[str]:
         """Return the warnings about the data, packing, the memory and the precision."""
-        notes = (*self._notes, *filter(None, [self._unpacked]), *self.limiter.warnings)
-        if not is_slow(torch.device(best_device()), self.dtype):
-            return notes
-        slow = (
-            f"`task.precision` is {dtype_name(self.dtype)}, in which this device trains many times "
-            "more slowly than in float32. Set it to `auto`."
-        )
-        return (*notes, slow)
+        slow = slow_setting_warning(torch.device(best_device()), self.dtype)
+        remarks = (*self._notes, self._unpacked, *self.limiter.warnings, slow)
+        return tuple(filter(None, remarks))
 
 
 @dataclass(frozen=True)

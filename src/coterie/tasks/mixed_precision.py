@@ -16,8 +16,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from coterie.machine.compute.precision import DTYPES, is_slow, tuned_dtype
-from coterie.machine.compute.torch_device import avoid_cudnn_attention, best_device
+from coterie.machine.compute.precision import (
+    DTYPES,
+    autocast,
+    slow_setting_warning,
+    tuned_dtype,
+)
+from coterie.machine.compute.torch_device import best_device
 from coterie.machine.dependencies.torch_internals import write_count
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.keras import keep_mask
@@ -73,21 +78,7 @@ def asks_for_16_bits(task: object) -> bool:
 
 def slow_precision_warning(task: Any, model: nn.Module) -> str:
     """Return a warning if a task demands a type that is slow on its model's device, or ""."""
-    if not (asks_for_16_bits(task) and is_slow(device_of(model), task.dtype)):
-        return ""
-    return (
-        f"`task.precision` is {task.precision}, in which this device trains many times more slowly "
-        "than in float32. Set it to `auto`."
-    )
-
-
-def autocast(device: torch.device, dtype: torch.dtype) -> AbstractContextManager[object]:
-    """Compute in a type, which changes nothing for float32."""
-    if dtype == torch.float32 or device.type == "meta":
-        return nullcontext()
-    avoid_cudnn_attention()
-    # A cached weight has no gradient if the model first used it under `no_grad`.
-    return torch.autocast(device.type, dtype, cache_enabled=False)
+    return slow_setting_warning(device_of(model), task.dtype) if asks_for_16_bits(task) else ""
 
 
 class SharedCasts(TorchFunctionMode):

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.llm.training.fused_layers import is_rms_norm
+from coterie.machine.dependencies.torch_modules import embedding_weights
 
 COMPOSITE_ACTIVATIONS = ("NewGELUActivation", "FastGELUActivation")  # each step saves a tensor
 FEW_TOKENS = 2
@@ -60,7 +61,11 @@ class SavedValues:
 
     def _sides(self, module: nn.Module) -> list[int]:
         """One side of each matrix is the hidden state, and the values on the other are saved."""
-        shapes = [each.shape for each in {*module.parameters()} - tables(module) if each.ndim == 2]
+        shapes = [
+            each.shape
+            for each in {*module.parameters()} - embedding_weights(module)
+            if each.ndim == 2
+        ]
         return [rows if columns == self._width else columns for rows, columns in shapes]
 
     def _estimate(self, block: nn.Module, adapted: nn.Module) -> int:
@@ -102,8 +107,3 @@ class SavedValues:
             layer(torch.empty(1, num_tokens, self._width, device="meta", requires_grad=True))
         weights = {each.untyped_storage() for each in layer.parameters()}
         return sum(count for storage, count in storages.items() if storage not in weights)
-
-
-def tables(module: nn.Module) -> set[Tensor]:
-    """Return the weights of a module's embedding layers."""
-    return {part.weight for part in module.modules() if isinstance(part, nn.Embedding)}

@@ -10,12 +10,14 @@ from collections.abc import Iterable
 
 from torch import Tensor, nn
 
+from coterie.machine.dependencies.torch_modules import embedding_weights
+
 _MARK = "allows_compact_state"  # An optimizer is told neither names nor modules.
 
 
 def compact_parameters(block: nn.Module) -> list[nn.Parameter]:
     """Return the parameters of a block whose state may be stored in 8 bits."""
-    embeddings = {part.weight for part in block.modules() if isinstance(part, nn.Embedding)}
+    embeddings = embedding_weights(block)
     return [each for each in block.parameters() if each.dim() > 1 and each not in embeddings]
 
 

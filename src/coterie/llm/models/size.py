@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
-from coterie.llm.models.activation_size import SavedValues, tables
+from coterie.llm.models.activation_size import SavedValues
 from coterie.llm.models.cache_size import CacheSize, cache_sizes
 from coterie.llm.models.compact_state import compact_parameters
 from coterie.llm.models.description import blocks_of, encoder_tensors
@@ -23,6 +23,7 @@ from coterie.llm.quantization.quantized_model import stored_bits
 from coterie.llm.quantization.rounding_plan import Rounding, rounding_plan
 from coterie.llm.training.attention import has_eager_attention
 from coterie.llm.training.lora_targets import expert_weights
+from coterie.machine.dependencies.torch_modules import embedding_weights
 from coterie.model_split import ModelSize, PartSize
 from coterie.types import Layout
 
@@ -99,7 +100,7 @@ def _block_size(
     saved += sides * 3 // 2 if adapted is block else sides  # Trained experts save their inputs.
     return PartSize(
         params=_count(parameters),
-        active_params=_count(parameters) - idle - _count(tables(block)),
+        active_params=_count(parameters) - idle - _count(embedding_weights(block)),
         largest_params=max((parameter.numel() for parameter in parameters), default=0),
         adapter_params=_count([*adapted.parameters()]) - _count(parameters),
         saved_values=saved,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -26,6 +26,7 @@ from coterie.llm.training.row_limiter import RowLimiter
 from coterie.llm.training.step_memory import CPU_TOKENS, GPU_TOKENS, RowLimits, chunk_tokens
 from coterie.llm.training_data.chat_examples import Example, image_files
 from coterie.machine.compute.host_copies import to_device
+from coterie.machine.compute.precision import autocast
 from coterie.machine.compute.torch_device import avoid_cudnn_attention, free_bytes
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.runs.comparison import RecordScores
@@ -56,13 +57,6 @@ def summed_losses(
         if torch.is_grad_enabled() and not loss.requires_grad:  # Text skips an encoder's adapter.
             loss = loss + 0 * sum(each.sum() for each in model.parameters() if each.requires_grad)
         yield loss
-
-
-def autocast(device: torch.device, dtype: torch.dtype) -> AbstractContextManager[Any]:
-    """Compute in a precision. A cache of the cast weights would defeat recomputation."""
-    if dtype == torch.float32:
-        return nullcontext()
-    return torch.autocast(device.type, dtype, cache_enabled=False)
 
 
 def mean_loss(

@@ -10,12 +10,13 @@ from __future__ import annotations
 import functools
 import os
 from collections import Counter
+from contextlib import AbstractContextManager, nullcontext
 
 import torch
 from torch import nn
 
 from coterie.errors import JobError
-from coterie.machine.compute.torch_device import device_time_s, has_bfloat16
+from coterie.machine.compute.torch_device import avoid_cudnn_attention, device_time_s, has_bfloat16
 
 PRECISION_VARIABLE = "COTERIE_PRECISION"
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
@@ -97,6 +98,26 @@ def slow_dtype(model: nn.Module) -> torch.dtype | None:
 def is_slow(device: torch.device, dtype: torch.dtype) -> bool:
     """Return whether a device trains much more slowly in a type than in float32."""
     return dtype != torch.float32 and relative_time(device, dtype) > MIN_SLOWDOWN
+
+
+def autocast(device: torch.device, dtype: torch.dtype) -> AbstractContextManager[object]:
+    """Compute in a type, which changes nothing for float32."""
+    if dtype == torch.float32 or device.type == "meta":
+        return nullcontext()
+    avoid_cudnn_attention()
+    # A cached weight has no gradient if the model first used it under `no_grad`, and the cache
+    # would keep the copies that recomputation is meant to free.
+    return torch.autocast(device.type, dtype, cache_enabled=False)
+
+
+def slow_setting_warning(device: torch.device, dtype: torch.dtype) -> str:
+    """Return a warning if the type that `task.precision` names is slow on a device, or ""."""
+    if not is_slow(device, dtype):
+        return ""
+    return (
+        f"`task.precision` is {dtype_name(dtype)}, in which this device trains many times more "
+        "slowly than in float32. Set it to `auto`."
+    )
 
 
 def slow_dtype_warning(model: nn.Module) -> str:

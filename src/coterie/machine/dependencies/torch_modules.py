@@ -58,3 +58,8 @@ def eval_mode(model: nn.Module) -> Iterator[None]:
     finally:
         for module, training in modes.items():
             module.training = training  # the user may keep some submodules in eval mode
+
+
+def embedding_weights(module: nn.Module) -> set[torch.Tensor]:
+    """Return the weights of a module's embedding layers."""
+    return {part.weight for part in module.modules() if isinstance(part, nn.Embedding)}

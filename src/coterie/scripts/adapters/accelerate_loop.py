@@ -88,7 +88,6 @@ class AccelerateLoop(AcceleratedTraining):
         self._groups: list[list[Items]] = []  # the batches of the open step, as they were added
         self._repeated: list[list[Items]] = []  # those of an interrupted step that are still due
         self._before_repeat: tuple[Any, list[Any]] | None = None
-        self._zeroed: list[Tensor] = []  # parameters whose gradients are placeholders
         self._num_due = 0  # batches until the next optimizer step
         self._is_trained = self._trains_in_train_mode = False
         self.has_partial_batches = False  # since the script last iterated over another loader
@@ -163,19 +162,13 @@ class AccelerateLoop(AcceleratedTraining):
         for buffer, saved in self._saved_buffers:
             buffer.data.copy_(saved)
         self._model_loss.check(loss)
-        self._drop_placeholders()
+        self.drop_placeholders()
         super().backward(loss, run)
         if self.part and not self.part.own and not self.steps.loop.gradients():
             # The script may read or edit gradients, although filler has no backward pass.
-            self._zeroed = [p for p in self.steps.loop.model.parameters() if p.requires_grad]
-            for parameter in self._zeroed:
-                parameter.grad = torch.zeros_like(parameter)
+            self.add_placeholders(self.steps.loop.model.parameters())
         self._run_backward = run
         self._versions = gradient_versions(self.steps.loop.model.parameters())
-
-    def _drop_placeholders(self) -> None:
-        while self._zeroed:
-            self._zeroed.pop().grad = None
 
     def step(self) -> None:
         if not self.steps.is_open:
@@ -192,7 +185,6 @@ class AccelerateLoop(AcceleratedTraining):
             self._model_loss.is_usable = self._is_trained and versions == self._versions
             self.steps.loop.edits.compare()
             self._model_loss.is_usable &= not self.steps.loop.edits.has_edits
-        self._drop_placeholders()
         self.steps.can_repeat = self._model_loss.is_usable
         had_arrived = self.me.state.has_arrived
         while not (is_taken := self.submit()) and self._model_loss.is_usable:

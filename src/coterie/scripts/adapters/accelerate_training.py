@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, cast
 
@@ -24,6 +24,7 @@ from coterie.scripts.adapters.script_batches import ScriptBatches
 from coterie.scripts.adapters.shared_steps import SharedSteps
 from coterie.scripts.adapters.step_gradient import Part
 from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.scripts.user_loop.steps.gradient_edits import rescaling
 from coterie.training.optimizer_state import needs_closure
 from coterie.transport.control.script_barriers import ScriptBarriers
 
@@ -54,6 +55,7 @@ class AcceleratedTraining(ABC):
         self.has_begun = False
         self.part: Part | None = None  # that the next backward pass belongs to
         self.own_norms: list[Tensor] = []  # that clipping has returned to the script in this step
+        self._zeroed: list[Tensor] = []  # parameters whose gradients are placeholders
 
     def join(
         self, model: nn.Module, optimizer: Any, batches: ScriptBatches, accumulate: int, step: int
@@ -90,12 +92,28 @@ class AcceleratedTraining(ABC):
             raise RealRanksNeeded(NO_BATCH_ERROR)
         self.steps.backward(self.part, loss, run)
 
+    def add_placeholders(self, parameters: Iterable[Tensor]) -> None:
+        """Give a gradient of zeros to each of these parameters that is trained but has none."""
+        self._zeroed = [p for p in parameters if p.requires_grad and p.grad is None]
+        if self._zeroed:
+            with rescaling():  # This is not an edit of the script's.
+                for parameter in self._zeroed:
+                    parameter.grad = torch.zeros_like(parameter)
+
+    def drop_placeholders(self) -> None:
+        """Remove those gradients, because momentum would move a parameter that no agent used."""
+        if self._zeroed:
+            with rescaling():
+                while self._zeroed:
+                    self._zeroed.pop().grad = None
+
     @abstractmethod
     def step(self) -> None:
         """Handle `optimizer.step` after the last batch of a step."""
 
     def submit(self) -> bool:
         """Take the step with all agents. Return False if it has to be computed again."""
+        self.drop_placeholders()
         self.part = None
         if not self.steps.end_step(is_finite=self._unscale()):
             return False

@@ -39,7 +39,6 @@ from coterie.scripts.adapters.trainer_logs import TrainerLogs
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.losses.model_calls import leaving_no_trace
 from coterie.scripts.user_loop.move_obstacles import LoopStatus
-from coterie.scripts.user_loop.steps.gradient_edits import rescaling
 from coterie.scripts.user_loop.steps.step_share import Share
 from coterie.tasks.datasets.samples import to_device
 from coterie.transport.control.messages import ScriptSteps
@@ -72,7 +71,6 @@ class TrainerLoop(AcceleratedTraining):
         self._groups: list[list[Items]] = []  # all batches of the open step, as they were added
         self._is_uneven = False  # whether a stream has ended within the open step
         self._parts = deque[Part]()
-        self._zeroed: list[Tensor] = []  # parameters whose gradients are placeholders
         self._divides_by_targets: bool | None = None  # None until a batch has shown it
         self._plain_log = trainer.log
         self._missing_checkpoint = ""  # the best checkpoint, if this machine does not have it
@@ -126,7 +124,7 @@ class TrainerLoop(AcceleratedTraining):
         """Train on a part, or return a loss of 0 if this agent has no samples of the batch."""
         if not self._parts:
             raise real_ranks_needed("shared/loop", "a batch is not from `get_batch_samples`")
-        self._drop_placeholders()
+        self.drop_placeholders()
         self.part = part = self._parts.popleft()
         loss = None
         if part.is_mirrored:
@@ -136,36 +134,15 @@ class TrainerLoop(AcceleratedTraining):
             self.steps.watch(part, inputs)
             loss = train(model, inputs, num_items)
             self.steps.loop.clip_now()
-        if not self._parts:
-            self._add_placeholders()
+        if not self._parts and self.steps.share is not None and self.steps.share.fraction < 1:
+            # A trainer may clip just the parameters that have gradients, and all agents must select
+            # the same ones.
+            groups = self.steps.loop.optimizer.param_groups
+            self.add_placeholders(p for group in groups for p in group["params"])
         if loss is not None:
             return loss
         model.train()
         return torch.zeros((), device=self.trainer.args.device)
-
-    def _add_placeholders(self) -> None:
-        """Give a gradient to each parameter that may have one only on other agents.
-
-        A trainer may clip just the parameters that have gradients. All agents must select the same.
-        """
-        if self.steps.share is None or self.steps.share.fraction == 1:
-            return
-        trained = (p for group in self.steps.loop.optimizer.param_groups for p in group["params"])
-        self._zeroed = [p for p in trained if p.requires_grad and p.grad is None]
-        if self._zeroed:
-            with rescaling():
-                for parameter in self._zeroed:
-                    parameter.grad = torch.zeros_like(parameter)
-
-    def _drop_placeholders(self) -> None:
-        if self._zeroed:
-            with rescaling():
-                while self._zeroed:
-                    self._zeroed.pop().grad = None
-
-    def submit(self) -> bool:
-        self._drop_placeholders()
-        return super().submit()
 
     def step(self) -> None:
         trainer = self.trainer

@@ -22,6 +22,7 @@ from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.llm.training_data.labelled_records import read_labelled, text_pair
 from coterie.machine.compute.host_copies import to_device
+from coterie.machine.compute.precision import autocast
 from coterie.machine.dependencies.torch_modules import IGNORED, device_of
 from coterie.runs.log.event_text import join_some
 from coterie.tasks.base import MAX_COSTS
@@ -32,7 +33,6 @@ from coterie.tasks.hub.padding import (
     model_mask,
     skipping_padding,
 )
-from coterie.tasks.mixed_precision import autocast
 from coterie.tasks.sharing.loading import LoadedData
 from coterie.tasks.text_groups import length_groups
 from coterie.types import Batch
