@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 
-from coterie.cli.planning.plan_model import ModelPlanOptions, _local_machines
+from coterie.launch.model_plan import ModelPlanSettings, _local_machines
 from coterie.machine.compute.devices import device_notice, visible_gpus
 from coterie.machine.compute.memory_limit import agent_memory_bytes
 from coterie.machine.compute.torch_device import device_free_bytes, free_bytes
@@ -47,7 +47,7 @@ def test_hidden_and_unused_cards_do_not_limit_the_budget(gpu):
 
 def test_a_plan_gives_each_agent_the_memory_of_its_own_card(gpu):
     gpu.configure(mib="3000 1000")
-    machines = _local_machines(ModelPlanOptions(agents=3))
+    machines = _local_machines(ModelPlanSettings(agents=3))
     assert [each.memory_bytes // MIB for each in machines] == [1200, 800, 1200]
 
 

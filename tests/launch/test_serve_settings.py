@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from coterie.cli.models.serve_options import ServeOptions
+from coterie.cli.models.batch_options import PredictOptions
+from coterie.cli.models.evaluate import EvaluateOptions
+from coterie.cli.models.serve import ServeOptions
 from coterie.errors import JobError
+from coterie.launch.inference.batch_settings import EvaluateSettings, PredictSettings
 from coterie.launch.inference.serve_settings import ReplicaSettings, ServeSettings
 from coterie.launch.inference.servers.local_agent import local_agent_command
 from coterie.launch.inference.settings_json import dump_settings, load_settings
@@ -39,8 +42,16 @@ def test_refusals(options, message):
         ServeSettings(**options).check()
 
 
-def test_the_options_have_the_defaults_of_the_settings():
-    assert asdict(ServeOptions()) == asdict(ServeSettings())
+@pytest.mark.parametrize(
+    ("options", "settings"),
+    [
+        (ServeOptions, ServeSettings),
+        (PredictOptions, PredictSettings),
+        (EvaluateOptions, EvaluateSettings),
+    ],
+)
+def test_the_pool_stores_every_option_with_the_same_default(options, settings):
+    assert asdict(options()) == asdict(settings())
 
 
 def test_settings_survive_json():

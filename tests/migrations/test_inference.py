@@ -7,10 +7,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from coterie.config.engine import Engine
 from coterie.errors import EXIT_REFUSED
-from coterie.launch.inference import serve
+from coterie.launch.evaluation import score_files
+from coterie.launch.inference import run_predict, serve
+from coterie.launch.inference.batch_settings import EvaluateSettings, PredictSettings
 from coterie.launch.inference.serve_settings import ServeSettings
-from coterie.launch.inference.settings_json import load_settings
+from coterie.launch.inference.settings_json import dump_settings, load_settings
 from coterie.pool import queued_inference
 from coterie.pool.queue import Queue
 from coterie.runs.folder.find_run import SERVER_FILE
@@ -25,6 +28,13 @@ SERVERS = [
     "m --max-batch 2 --max-body-mb 3 --max-wait-s inf --replicas 2 --model nets:Net --device cpu",
     "m --invite --listen *:1 --keys keys --ship --wait --dashboard --engine ray --ray-address x",
     "--name --wait -- --model",
+]
+BATCH_JOBS = [
+    "predict m a.csv b.csv --out o.csv --id key --probabilities --resume --max-errors 3 --json",
+    "predict m a.jsonl --max-new-tokens 9 --temperature 0.5 --top-p=0.9 --seed 4 --schema s.json",
+    "predict m a.npy --max-tokens 9 --outputs a,b --bits 8 --memory 1GB --stages 2 --runs other",
+    "evaluate m a.csv --label y --task t --encoding gbk --agents 2 --use a=1 --episodes 100",
+    "evaluate m a.txt --loss --max-tokens 5 --reward a --reward b --tool t --columns c --ignore=i",
 ]
 
 
@@ -83,3 +93,41 @@ def test_a_direct_server_resumes(tmp_path, monkeypatch):
         ["small"], ServeSettings(port=0, name="net", log_to=folder), print
     )
     assert Path.cwd() == project
+
+
+@pytest.mark.parametrize("line", BATCH_JOBS)
+def test_a_queued_batch_job_has_the_settings_of_its_command(tmp_path, monkeypatch, line):
+    called = Mock(return_value=({}, []))
+    monkeypatch.setattr(run_predict, "run_predict", called)
+    monkeypatch.setattr(score_files, "score_files", called)
+    coterie(line)
+    model, files, options = called.call_args.args[:3]
+    kind = PredictSettings if line.startswith("predict") else EvaluateSettings
+    expected = load_settings(dump_settings([model, *files], options, kind), kind)
+    entry = queued_by_0_23(tmp_path, line.split(), is_batch=True)
+    assert load_settings(entry.submission.inference, kind) == expected
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_queued_prediction_runs_on_the_devices_of_the_pool(tmp_path, monkeypatch, has_started):
+    called = Mock(side_effect=lambda *given: given[-1]({}, ["Wrote o.csv."]))
+    monkeypatch.setattr(queued_inference, "run_predict", called)
+    words = ["predict", "m", "a.csv", "--out", "o.csv", "--agents", "2", "--runs", "other"]
+    entry = queued_by_0_23(tmp_path, words, is_batch=True, run_folder="other/job")
+    if has_started:
+        entry.submission.run_path.mkdir(parents=True)
+        (entry.submission.run_path / "events.jsonl").touch()
+    engine = Engine(kind="ray", address="local", devices=["node"])
+    assert queued_inference.infer(entry, "127.0.0.1:1", tmp_path, engine) == (0, "Wrote o.csv.")
+    expected = PredictSettings(
+        out=Path("o.csv"),
+        agents=0,
+        listen="127.0.0.1:1",
+        keys=tmp_path,
+        log_to=Path("other/job"),
+        resume=has_started,
+        engine="ray",
+        ray_address="local",
+        ray_devices=["node"],
+    )
+    assert called.call_args.args[:4] == ("m", [Path("a.csv")], expected, Path("other"))

@@ -120,7 +120,7 @@ class VirtualPool:
         monkeypatch.setattr(job_process.psutil, "boot_time", lambda: self._boot_s)
         monkeypatch.setattr(hosting, "run_hosted", lambda queue, entry, at, keys, run: run())
         monkeypatch.setattr(queued_run, "train", self._train)
-        monkeypatch.setattr(queued_inference, "infer", self._serve)
+        monkeypatch.setattr(queued_inference, "infer", self._train)
         monkeypatch.setattr(running_jobs, "dial", dial)
         monkeypatch.setattr(running_jobs, "_free_port", lambda host, port: port)
 
@@ -205,16 +205,10 @@ class VirtualPool:
     def _start_process(self, command, *arguments, **options):
         job, run_id, listen = command[-3:]
 
-        def serve(words):
-            return self._train(self.queue.get(int(job)), listen, None, None)[0]
-
-        body = greenlet(lambda: job_process.run(self.queue, int(job), run_id, listen, serve))
+        body = greenlet(lambda: job_process.run(self.queue, int(job), run_id, listen))
         body.pid = next(self._pids)
         self.processes[body.pid] = JobProcess(body.pid, int(job), run_id, body)
         return self.processes[body.pid]
-
-    def _serve(self, entry, listen, keys):
-        return self._train(entry, listen, keys, None)
 
     def _train(self, entry, listen, keys, engine):
         process = self.processes[getcurrent().pid]

@@ -12,7 +12,7 @@ from coterie.config.yaml_io import write_inline
 from coterie.errors import JobError
 from coterie.launch.evaluation.labelled import evaluate_labelled
 from coterie.launch.inference.batch_settings import BatchSettings, PredictSettings
-from coterie.launch.inference.predict import predictions
+from coterie.launch.inference.predict import predict_new_rows, predictions
 from coterie.launch.options import checked_options
 from coterie.machine.host.keep_awake import keep_awake
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
@@ -85,17 +85,11 @@ def predict(
     (settings := PredictSettings(**given, out=Path(out) if out else None)).check()
     suffix = settings.out.suffix.lower() if settings.out else ""
     paths = _paths(data)
-    if "recommend" in settings.use_keys:
-        from coterie.launch.inference.recommend import predict_top_items
-
-        _, top = predict_top_items(name_of_argument(run), paths, settings, runs)
-        return settings.out or top
-    if Source.find(name_of_argument(run), runs).is_forecast:
-        from coterie.launch.inference.forecast import predict_future
-
-        _, future = predict_future(name_of_argument(run), paths, settings, runs)
-        return settings.out or future
-    with keep_awake(), predictions(name_of_argument(run), paths, settings, runs, suffix) as rows:
+    name = name_of_argument(run)
+    new_rows = predict_new_rows(name, paths, settings, runs)
+    if new_rows is not None:
+        return settings.out or new_rows[1]
+    with keep_awake(), predictions(name, paths, settings, runs, suffix) as rows:
         return settings.out or [*rows]
 
 

@@ -1,6 +1,6 @@
-"""Converts the command lines with which releases up to 0.23 stored servers into their settings.
+"""Converts the stored command lines of servers and batch jobs to settings.
 
-The tables describe the options as those releases accepted them, so they never change.
+The tables describe the options as releases up to 0.23 accepted them, so they never change.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ FLAGS: dict[str, tuple[str, bool]] = {
     "--dashboard": ("dashboard", True),
     "--invite": ("invite", True),
     "--json": ("json", True),
+    "--loss": ("loss", True),
     "--no-speculation": ("speculation", False),
+    "--probabilities": ("probabilities", True),
+    "--resume": ("resume", True),
     "--ship": ("ship", True),
     "--speculation": ("speculation", True),
     "--wait": ("wait", True),
@@ -22,35 +25,48 @@ NUMBERS: dict[str, Callable[[str], float]] = {
     "agents": int,
     "bits": int,
     "context": int,
+    "episodes": int,
     "grpc_port": int,
     "max_batch": int,
     "max_body_mb": int,
+    "max_errors": int,
+    "max_new_tokens": int,
+    "max_tokens": int,
     "max_wait_s": float,
     "port": int,
     "replicas": int,
+    "seed": int,
+    "temperature": float,
+    "top_p": float,
 }
-REPEATED = frozenset({"allow_origin", "use"})
+REPEATED = frozenset({"allow_origin", "columns", "ignore", "reward", "tool", "use"})
+# The options of each command whose settings have other names.
+RENAMED = {
+    "predict": {"id": "id_column", "max_new_tokens": "max_tokens"},
+    "evaluate": {"max_tokens": "max_new_tokens"},
+}
 
 
 def migrate_submission(submission: dict[str, Any]) -> dict[str, Any]:
-    """Give a queued server its settings.
+    """Give a queued server or batch job its settings.
 
     This happens at each read, because an earlier release in another environment may still add jobs.
     """
     command, *words = submission["words"]
-    if command != "serve" or submission.get("inference"):
+    needs_settings = command == "serve" or submission.get("is_batch")
+    if submission.get("inference") or not needs_settings:
         return submission
-    return {**submission, "inference": _settings_json(words)}
+    return {**submission, "inference": _settings_json(command, words)}
 
 
 def migrate_server_file(stored: dict[str, Any]) -> dict[str, Any]:
     """Convert the file from which `coterie resume` starts a server again."""
     if "inference" in stored:
         return stored
-    return {"folder": stored["folder"], "inference": _settings_json(stored["arguments"])}
+    return {"folder": stored["folder"], "inference": _settings_json("serve", stored["arguments"])}
 
 
-def _settings_json(words: Sequence[str]) -> str:
+def _settings_json(command: str, words: Sequence[str]) -> str:
     """Parse the words after a command's name. They were valid when they were stored."""
     inputs: list[str] = []
     settings: dict[str, Any] = {}
@@ -67,13 +83,15 @@ def _settings_json(words: Sequence[str]) -> str:
             option, has_value, value = word.partition("=")
             if not has_value:
                 value = next(remaining, "")
-            _add_option(settings, option, value)
+            name = option.removeprefix("--").replace("-", "_")
+            _add_option(settings, RENAMED.get(command, {}).get(name, name), value)
     settings.pop("json", None)  # It chose only how the command printed.
+    if command != "serve":
+        settings.pop("runs", None)  # A batch job finds it from its own folder.
     return json.dumps({"inputs": inputs, "settings": settings})
 
 
-def _add_option(settings: dict[str, Any], option: str, value: str) -> None:
-    name = option.removeprefix("--").replace("-", "_")
+def _add_option(settings: dict[str, Any], name: str, value: str) -> None:
     if name in REPEATED:
         settings.setdefault(name, []).append(value)
     elif name in NUMBERS:

@@ -12,7 +12,7 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -23,7 +23,6 @@ from filelock import BaseFileLock, FileLock, Timeout
 from coterie.config.engine import Engine
 from coterie.config.hidden_secrets import hide_values
 from coterie.errors import CoterieError, TrainingError
-from coterie.launch.inference.batch_settings import SCORES_FILE
 from coterie.launch.start.early_imports import can_fork
 from coterie.machine.network.addresses import format_host_port, split_host_port
 from coterie.machine.processes.child_process import EXIT_INTERRUPTED, last_log_line
@@ -37,7 +36,6 @@ from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State, StopCause
 from coterie.pool.run_claim import release_claim, renew_claim
 from coterie.pool.time_limit import limiting_time
 from coterie.pool.versions import await_own_pool
-from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.log.event_text import format_duration
 from coterie.transport.control.admission import RUN_KEY_FILE
@@ -177,10 +175,8 @@ def settle(queue: Queue, entry: Entry) -> None:
             _requeue(queue, entry, output or "Its process was killed.")
 
 
-def run(
-    queue: Queue, job_id: int, run_id: str, listen: str, serve: Callable[[Sequence[str]], int]
-) -> None:
-    """Be the process of a job. `serve` runs a command line, and returns its exit code."""
+def run(queue: Queue, job_id: int, run_id: str, listen: str) -> None:
+    """Be the process of a job."""
     from coterie.pool.hosting import run_hosted
 
     folder = queue.job_folder(job_id)
@@ -192,7 +188,7 @@ def run(
         entry = queue.get(job_id)
         try:
             renew_claim(entry.submission)
-            work = partial(_work, entry, listen, folder, serve)
+            work = partial(_work, entry, listen, folder / KEYS_FOLDER)
             keys = folder / WORKSPACE_KEYS
             port = int((keys / PORT_FILE).read_text("ascii"))
             at = format_host_port(split_host_port(listen)[0], port)
@@ -221,34 +217,15 @@ def _end_overdue(queue: Queue, entry: Entry) -> None:
     give_up(queue, entry, f"{reason}. {remedy}")
 
 
-def _work(
-    entry: Entry, listen: str, folder: Path, serve: Callable[[Sequence[str]], int]
-) -> tuple[int, str]:
-    keys = folder / KEYS_FOLDER
-    if entry.submission.is_server:
+def _work(entry: Entry, listen: str, keys: Path) -> tuple[int, str]:
+    """Run the job, and return its exit code with a line about its result."""
+    if entry.submission.is_server or entry.submission.is_batch:
         from coterie.pool.queued_inference import infer
 
-        return infer(entry, listen, keys)
-    if entry.submission.is_batch:
-        exit_code = serve(_batch_words(entry, listen, keys))
-        if not exit_code and entry.submission.words[0] == "evaluate":
-            return 0, f"Its scores are in {Path(entry.submission.run_folder, SCORES_FILE)}."
-        return exit_code, last_log_line(folder / OUTPUT_FILE).removeprefix("coterie: ")
+        return infer(entry, listen, keys, read_engine(keys))
     from coterie.pool.queued_run import train
 
     return train(entry, listen, keys, read_engine(keys))
-
-
-def _batch_words(entry: Entry, listen: str, keys: Path) -> list[str]:
-    submission = entry.submission
-    words = [*submission.words, "--agents=0", f"--listen={listen}", f"--keys={keys}"]
-    words += [f"--log-to={submission.run_folder}"]
-    words += [f"--code-root={submission.root}"] * bool(submission.root)
-    if engine := read_engine(keys):
-        words += ["--engine=ray", f"--ray-address={engine.address}"]
-        words += [f"--ray-devices={name}" for name in engine.devices or ()]
-    has_started = (submission.run_path / EVENTS_FILE).exists()
-    return words + ["--resume"] * (has_started and words[0] == "predict")
 
 
 def _requeue(queue: Queue, entry: Entry, crash: str = "") -> None:

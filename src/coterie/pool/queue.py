@@ -83,7 +83,7 @@ class Submission(BaseModel):
     claim: str = ""  # the token with which it has marked that folder
     num_events: int = 0  # that the log of a resumed run already had
     job: str = ""  # the text of the job file, which a server lacks
-    inference: str = ""  # the inputs and the settings of a server, as JSON
+    inference: str = ""  # the inputs and the settings of a server or a batch job, as JSON
     root: str = ""  # the folder of the code
     is_script: bool = False
     is_language_model: bool = False

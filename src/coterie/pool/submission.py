@@ -14,7 +14,7 @@ from typing import Any
 from coterie.agents.whole_model import least_whole_bytes
 from coterie.config.data_names import is_on_hub, split_part
 from coterie.config.data_paths import data_paths
-from coterie.config.installed import HUB_MODEL_EXTRAS, REPLICA_PACKAGES, task_extras
+from coterie.config.installed import task_extras
 from coterie.config.job import Job, dump_job, parse_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import check_named_code
@@ -27,7 +27,7 @@ from coterie.launch.jobs.open_job import can_ship
 from coterie.launch.start.choose_trainer import check_launch
 from coterie.launch.start.starting_point import find_starting_point
 from coterie.machine.processes.python_command import module_command
-from coterie.pool.freezing import Frozen, code_files, freeze, freeze_environment
+from coterie.pool.freezing import Frozen, code_files, freeze
 from coterie.pool.queue import Queue, Submission
 from coterie.pool.refusals import why_not_on
 from coterie.pool.run_claim import release_claim, reserve_run
@@ -40,7 +40,7 @@ from coterie.transport.fetch.shared_folder import name_files
 from coterie.workspaces.consent import Consent
 from coterie.workspaces.roles import CODE, is_code
 from coterie.workspaces.snapshot import describe_missing_links
-from coterie.workspaces.tree import SNAPSHOT_NAME, path_of
+from coterie.workspaces.tree import path_of
 
 
 @dataclass(frozen=True)
@@ -118,36 +118,6 @@ def submit_training(job: Job, request: Request, resumed: Path | None = None) -> 
     text = dump_job(job.model_copy(update={"root": frozen.root}))
     values = {"job": text, "root": frozen.root, "workspace": frozen.plan_for_job()}
     return needs.model_copy(update={**values, "num_events": count_events(run_folder / EVENTS_FILE)})
-
-
-def submit_server(
-    name: str, job: Job | None, num_devices: int, request: Request, model: Path, is_from_hub: bool
-) -> Submission:
-    """Reserve the folder for the log of a server or a batch job, and copy its model's code."""
-    devices = request.device_range(num_devices, None)
-    run_folder, claim = reserve_run(request.runs, name)
-    frozen = freeze_environment(request.consent, [])
-    if job is not None and can_ship(job):
-        root = job.root  # The code of a job from the pool is frozen already.
-        if not any(SNAPSHOT_NAME.fullmatch(part) for part in Path(root).parts):
-            root = freeze([job], Path(f"{run_folder}.code"), request.consent, False).root
-        frozen = freeze_environment(request.consent, [], root, code_files(job))
-    extras = list(REPLICA_PACKAGES)
-    if job:
-        extras += task_extras(job)
-    if is_from_hub or "transformers" in extras:
-        extras += HUB_MODEL_EXTRAS
-    frozen = frozen.with_extras(extras)
-    values = {
-        "words": request.words,
-        "folder": os.getcwd(),
-        "run_folder": str(run_folder),
-        "model": str(model.resolve()),
-        "root": frozen.root,
-        "claim": claim,
-        "workspace": frozen.plan_for_job(),
-    }
-    return Submission.model_validate({**values, **devices})
 
 
 def submit_at_home(name: str, request: Request, queue: Queue) -> Submission:

@@ -6,19 +6,18 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from coterie.cli.models.serve_options import ServeOptions
+from coterie.cli.models.serve import ServeOptions
 from coterie.cli.option_groups import options_from
-from coterie.config.validation import validate
 from coterie.deploy.check.commands import Program
 from coterie.deploy.check.manifests import unknown
 from coterie.errors import JobError
+from coterie.launch.deployed_program import describe_program
 from coterie.runs.checkpoints.stored_weights import normalize_step
-from coterie.serving.http.routes import OPEN_PATHS
 
 
 def this_program(root_command: Any) -> Program:
     """Describe the commands, Ray Serve arguments and open routes that this version accepts."""
-    return Program(partial(parse_command, root_command), _parse_application, OPEN_PATHS)
+    return describe_program(partial(parse_command, root_command))
 
 
 def parse_command(command: Any, words: Sequence[str]) -> dict[str, Any]:
@@ -59,9 +58,3 @@ def _check_options(command: Any, options: dict[str, Any]) -> None:
     if command.name == "serve":
         options_from(ServeOptions, options).check()
         normalize_step(options["step"])
-
-
-def _parse_application(args: dict[str, Any]) -> None:
-    from coterie.engines.ray.serve_replica import ServeArguments
-
-    normalize_step(validate(ServeArguments, args, "serveConfigV2", "args", "correct them").step)

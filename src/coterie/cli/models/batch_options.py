@@ -30,9 +30,6 @@ class BatchOptions(ModelOptions, BatchSettings):
     ] = None
     engine: Annotated[str, Option(metavar="local|ray", help="Where the agents run.")] = "local"
     ray_address: RayAddress = ""
-    log_to: Annotated[Path | None, Option(metavar="DIR", hidden=True)] = None
-    code_root: Annotated[Path | None, Option(metavar="DIR", hidden=True)] = None
-    ray_devices: Annotated[list[str] | None, Option(metavar="NAME", hidden=True)] = None
 
 
 @dataclass(frozen=True)

@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Annotated, TextIO
 
 import typer
 
-from coterie.cli.models.model_options import Source
-from coterie.cli.models.serve_options import SplitOptions
+from coterie.cli.models.model_options import Source, SplitOptions
 from coterie.cli.option_groups import MAX_NEW_TOKENS_FLAGS, SYSTEM_PROMPT_FLAGS, expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.errors import JobError

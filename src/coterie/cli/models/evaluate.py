@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, fields
-from functools import partial
-from itertools import takewhile
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -15,32 +12,17 @@ from coterie.cli.models.batch_options import BatchOptions
 from coterie.cli.option_groups import MAX_NEW_TOKENS_FLAGS, expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
-    EVENTS_FILE,
     AsJson,
     RunName,
     RunsFolder,
     command_output,
     find_run,
 )
-from coterie.cli.training.finetune import parse_columns
-from coterie.errors import JobError
-from coterie.launch.protect_inputs import check_outputs
-from coterie.machine.files.private_files import as_private_as
-from coterie.machine.host.keep_awake import keep_awake
-from coterie.machine.processes.signals import interrupted_by_sigterm
-
-if TYPE_CHECKING:
-    from coterie.serving.loading.source import Source
-
-RECORD_SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".xlsx", ".parquet", ".txt", ".gz")
-Report = tuple[dict[str, Any], list[str]]  # as JSON data and as lines
-EPISODE_OPTIONS = ("episodes", "render", "seed")
-LANGUAGE_OPTIONS = ("reward", "tool", "max_new_tokens", "loss", "columns", "ignore", "out")
-FILE_OPTIONS = ("label", *LANGUAGE_OPTIONS, *(f.name for f in fields(BatchOptions)))
+from coterie.launch.inference.batch_settings import EvaluateSettings
 
 
 @dataclass(frozen=True)
-class EvaluateOptions(BatchOptions):
+class EvaluateOptions(BatchOptions, EvaluateSettings):
     label: Annotated[
         str,
         typer.Option(
@@ -113,12 +95,6 @@ class EvaluateOptions(BatchOptions):
         typer.Option(metavar="FILE.jsonl", help="Save all generated responses with their scores."),
     ] = None
 
-    def reject(self, names: Sequence[str], scope: str) -> None:
-        """Raise JobError if one of these options is given."""
-        for name in names:
-            if (getattr(self, name) or None) != (getattr(EvaluateOptions, name) or None):
-                raise JobError(f"--{name.replace('_', '-')} applies only {scope}. Remove it.")
-
 
 @expand_options(EvaluateOptions)
 def evaluate(
@@ -156,149 +132,15 @@ def evaluate(
         coterie evaluate models/base sums new.jsonl --reward number --out responses.jsonl
         coterie evaluate cartpole --episodes 100 --render pole.gif
     """
-    with command_output(as_json) as write_output, keep_awake(), interrupted_by_sigterm():
-        options.check()
-        if not files:
-            options.reject([n for n in FILE_OPTIONS if n != "step"], "if a labelled file is given")
-            write_output(*_play_episodes(run, options, runs))
+    with command_output(as_json) as write_output:
+        if files:
+            from coterie.launch.evaluation.score_files import score_files
+
+            write_output(*score_files(run, files, options, runs))
         else:
-            options.reject(EPISODE_OPTIONS, "to episodes, not to a file")
-            write_output(*_score_file(run, files, options, runs))
+            from coterie.launch.evaluation.episodes import check_episodes, play_episodes
+            from coterie.runs.folder.newest_run import take_newest_run
 
-
-def _is_model(path: Path, runs: Path) -> bool:
-    """Tell a further model from the first file of data."""
-    from coterie.config.data_names import is_on_hub
-    from coterie.data.pretrained.gguf_files import is_gguf
-    from coterie.data.pretrained.model_files import is_hub_name
-    from coterie.runs.folder.newest_run import names_run
-    from coterie.serving.loading.source import Source
-
-    name = path.as_posix()
-    if is_gguf(path) or Source(path, name).is_huggingface:
-        return True
-    if path.is_file() or is_on_hub(name):
-        return False
-    return names_run(name, runs) or (is_hub_name(name) and path.suffix not in RECORD_SUFFIXES)
-
-
-def _further_models(paths: Sequence[Path], runs: Path) -> list[str]:
-    """Return the names of the models that precede the data."""
-    from coterie.serving.loading.source import Source
-
-    last = paths[-1]
-    is_model_folder = (last / EVENTS_FILE).is_file() or Source(last, last.name).is_huggingface
-    if last.is_dir() and not is_model_folder:  # A job is named after its folder of images.
-        paths = paths[:-1]
-    return [each.as_posix() for each in takewhile(partial(_is_model, runs=runs), paths)]
-
-
-def _find_models(names: Sequence[str], first: Source, runs: Path) -> dict[str, Source]:
-    """Find the models to compare, and refuse two names for one of them."""
-    from coterie.serving.loading.source import Source
-
-    sources = {names[0]: first}
-    for name in names[1:]:
-        found = Source.find(name, runs)
-        for other, source in sources.items():
-            if (source.path.resolve(), source.learner) == (found.path.resolve(), found.learner):
-                job = min(other, name, key=len)
-                remedy = "Remove one of the names."
-                if (runs / job).is_dir() and not (runs / job).samefile(found.path):
-                    remedy = f"{job} means the job's newest run. For its first, pass {runs / job}."
-                raise JobError(f"{other} and {name} both mean {found.path}. {remedy}")
-        sources[name] = found
-    return sources
-
-
-def _score_language_models(
-    sources: dict[str, Source], files: list[Path], options: EvaluateOptions
-) -> Report:
-    from coterie.data.files.sources import DataSource
-    from coterie.launch.evaluation.language_models import Choices, evaluate_language_models
-
-    options.reject(("label",), "to tables")
-    if options.loss and options.reward:
-        raise JobError("--loss cannot be combined with --reward. Use one of them.")
-    data = DataSource.of(files)
-    read: list[Path] = []
-    if (out := options.out) is not None:
-        if out.suffix != ".jsonl" or not out.parent.is_dir():
-            raise JobError(f"--out is {out}. Name a .jsonl file in a folder that exists.")
-        read = [*(file.path for file in data.files()), *(each.path for each in sources.values())]
-        check_outputs([out], read)
-    choices = Choices(
-        options.reward or (),
-        options.tool or (),
-        options.max_new_tokens,
-        parse_columns(options.columns or []),
-        [name.strip() for each in options.ignore or () for name in each.split(",")],
-        options.loss,
-        options.encoding,
-        out,
-    )
-    with as_private_as(read, out):
-        return evaluate_language_models(sources, data, choices, options)
-
-
-def needs_one_machine(
-    source: Source, paths: Sequence[Path], options: EvaluateOptions, runs: Path
-) -> bool:
-    """Check whether models are compared, or a language model is scored by more than its loss."""
-    from coterie.config.language_model import LanguageModelSpec
-
-    has_objective = isinstance(source.spec, LanguageModelSpec) and source.spec.objective
-    has_options = any(getattr(options, name) for name in LANGUAGE_OPTIONS)
-    return bool(has_objective or has_options or _further_models(paths, runs))
-
-
-def _score_file(run: str, paths: list[Path], options: EvaluateOptions, runs: Path) -> Report:
-    from coterie.launch.evaluation.labelled import evaluate_labelled
-    from coterie.launch.evaluation.several_models import are_language_models, compare_labelled
-    from coterie.machine.compute.devices import announce_device
-    from coterie.serving.loading.source import Source
-
-    others = _further_models(paths, runs)
-    if not (files := paths[len(others) :]):
-        raise JobError(f"{others[-1]} is a model. Name a file of records after the models.")
-    if len({run, *others}) <= len(others):
-        raise JobError("A model is named twice. Remove one of the names.")
-    source = Source.find(f"{run}/{options.task}" if options.task else run, runs)
-    announce_device(options.device, options.place(source, generates=False).num_local)
-    if needs_one_machine(source, paths, options, runs):
-        options.reject(
-            ("agents", "invite", "listen", "engine"), "to one model's labels or plain loss"
-        )
-        sources = _find_models([run, *others], source, runs)
-        has_options = any(getattr(options, name) for name in LANGUAGE_OPTIONS)
-        if has_options or are_language_models(sources, options):
-            return _score_language_models(sources, files, options)
-        return compare_labelled(sources, files, options.label, options, runs)
-    return evaluate_labelled(source, files, options.label, options, runs)
-
-
-def _play_episodes(run: str, options: EvaluateOptions, runs: Path) -> Report:
-    render = options.render
-    episodes = options.episodes
-    if render is not None and render.suffix.lower() != ".gif":
-        raise JobError(f"--render needs a file name that ends in .gif, but got {render}.")
-    from coterie.runs.folder.newest_run import take_newest_run
-
-    folder = take_newest_run(run, runs) or find_run(run, runs)
-    from coterie.launch.evaluate import USUAL_SCORES, TrainedAgent
-
-    agent = TrainedAgent.of(folder, options.task, options.step)
-    num_images = agent.record(render, options.seed) if render else 0
-    found = agent.test(episodes, options.seed)
-    lines = [
-        f"return   {found['return']:.4g} ± {found['spread']:.3g}, over {episodes} episodes",
-        f"length   {found['length']:.4g} steps",
-        *(f"{name:<8} {found[name]:.4g}" for name in found if name not in USUAL_SCORES),
-        f"weights  {agent.weights}",
-    ]
-    if found["success"] is not None:
-        lines.insert(1, f"success  {found['success']:.0%}")
-    lines += [f"warning: {text}" for text in agent.task.remarks(agent.model)]
-    if render is not None:
-        lines.append(f"video    {render} ({num_images} frames)")
-    return {**found, "episodes": episodes, "weights": str(agent.weights)}, lines
+            check_episodes(options)
+            folder = take_newest_run(run, runs) or find_run(run, runs)
+            write_output(*play_episodes(folder, options))

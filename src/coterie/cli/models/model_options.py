@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from coterie.cli.machines.machine_options import Device
-from coterie.cli.output import complete_run
-from coterie.launch.inference.settings import ModelSettings
+from coterie.cli.output import Memory, complete_run
+from coterie.launch.inference.settings import ModelSettings, PlacementSettings
 
 Source = Annotated[
     str,
@@ -73,5 +73,54 @@ class ModelOptions(ModelSettings):
             metavar="KEY=VALUE",
             help="How raw input is read, like `task.use` in a job. An example is "
             "`classes=[cat,dog]`. Can be repeated.",
+        ),
+    ] = None
+
+
+@dataclass(frozen=True)
+class SplitOptions(ModelOptions, PlacementSettings):
+    """The options that spread a model over several processes."""
+
+    agents: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=0,
+            help="Run a language model on N local agents, which split it if it fits on none.",
+        ),
+    ] = None
+    memory: Memory = None
+    stages: Annotated[
+        str,
+        typer.Option(
+            metavar="N|auto",
+            help="Split the model's layers over N processes or joined machines. `auto` chooses N "
+            "from measurements, and is the default with `--agents`.",
+        ),
+    ] = ""
+    bits: Bits = None
+    speculation: Annotated[
+        bool,
+        typer.Option(
+            "--speculation/--no-speculation",
+            help="Let a language model verify several drafted tokens in one forward pass where "
+            "that is faster. Responses stay the same, apart from rounding.",
+        ),
+    ] = True
+    draft: Annotated[
+        str,
+        typer.Option(
+            metavar="MODEL",
+            help="A much smaller language model with the same vocabulary, which drafts tokens. "
+            "Without it, drafts come only from the request's own text.",
+        ),
+    ] = ""
+    context: Annotated[
+        int | None,
+        typer.Option(
+            metavar="TOKENS",
+            min=2,
+            help="The maximum length of a prompt with its response. Defaults to the model's whole "
+            "context, or as much of it as fits into a quarter of the free memory.",
         ),
     ] = None

@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 import signal
 import threading
-from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -152,7 +151,6 @@ def _serving_dashboard(queue: Queue) -> AbstractContextManager[str]:
 
 
 def queued_job(
-    context: typer.Context,
     folder: Annotated[Path, typer.Argument()],
     job_id: Annotated[int, typer.Argument()],
     run_id: Annotated[str, typer.Argument()],
@@ -163,14 +161,10 @@ def queued_job(
     from coterie.pool import job_process
     from coterie.pool.queue import Queue
 
-    def serve(words: Sequence[str]) -> int:
-        root: Any = context.find_root().command
-        return int(root.main([*words], "coterie", standalone_mode=False) or 0)
-
     with command_output(as_json=False):
         queue = Queue(folder)
         submission = queue.get(job_id).submission
         os.chdir(submission.folder)  # A forked process begins in the pool's.
         if not (submission.is_server or submission.is_batch or submission.is_command):
             fork_coordinator()
-        job_process.run(queue, job_id, run_id, listen, serve)
+        job_process.run(queue, job_id, run_id, listen)

@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -17,10 +17,9 @@ import typer
 from coterie.cli.help_screen import Command
 from coterie.cli.machines.pause import parse_duration_s
 from coterie.cli.models.batch_options import PredictOptions
-from coterie.cli.models.evaluate import EvaluateOptions, evaluate, needs_one_machine
+from coterie.cli.models.evaluate import EvaluateOptions, evaluate
 from coterie.cli.models.predict import export, predict
-from coterie.cli.models.serve import serve
-from coterie.cli.models.serve_options import ServeOptions
+from coterie.cli.models.serve import ServeOptions, serve
 from coterie.cli.option_groups import expand_options, options_from
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -33,14 +32,12 @@ from coterie.cli.output import (
 from coterie.cli.pool.jobs import find_jobs
 from coterie.cli.training import train
 from coterie.cli.training.finetune import FinetuneOptions, finetune
-from coterie.config.run_names import run_name_like
 from coterie.errors import JobError
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
     from coterie.pool.queue import Entry, Queue, Submission
     from coterie.pool.submission import Request
-    from coterie.serving.loading.source import Source
 
 COMMANDS: dict[str, Callable[..., None]] = {
     "train": train.train,
@@ -273,7 +270,10 @@ def submit(
         elif options.sweep or options.trials:
             submissions = _sweep(given, options, request, queue, write_output)
         elif words[0] == "serve":
-            submissions = [_server(given, request)]
+            from coterie.pool.inference_submission import submit_server
+
+            settings = options_from(ServeOptions, given)
+            submissions = [submit_server(given["source"], settings, request, queue)]
         else:
             job, resumed, _ = _training_job(given, request, write_output)
             _check_not_queued(queue, resumed)
@@ -516,124 +516,24 @@ def _check_not_queued(queue: Queue, resumed: Path | None) -> None:
             raise JobError(f"{entry.name} is already in the queue. Wait for it, or cancel it.")
 
 
-def _server(given: Mapping[str, Any], request: Request) -> Submission:
-    from coterie.config.language_model import LanguageModelSpec
-    from coterie.config.support import unsupported
-    from coterie.launch.inference.serve_settings import ServeSettings
-    from coterie.launch.inference.settings_json import dump_settings
-    from coterie.machine.network.addresses import is_loopback
-    from coterie.pool.on_ray import NO_SERVERS
-    from coterie.pool.queue import Queue
-    from coterie.pool.submission import submit_server
-    from coterie.serving.serving_log import FOLDER_PREFIX
-
-    if Queue().is_on_ray():
-        raise JobError(NO_SERVERS)
-    options = options_from(ServeOptions, given)
-    options.check_start(len(given["source"]))
-    if len(given["source"]) > 1 or options.engine != "local":
-        raise JobError(
-            "A queued server has one model, and uses the pool's devices. Run it directly."
-        )
-    if options.model or options.use:
-        raise JobError(unsupported("serve/joining", "--model" if options.model else "--use"))
-    if not (is_loopback(options.host) or options.token_file):
-        raise JobError("A queued server has no screen on which to show a token. Add --token-file.")
-    for option, port in (("--port", options.port), ("--grpc-port", options.grpc_port)):
-        if port == 0:
-            raise JobError(f"A queued server needs a port that stays the same. Set {option}.")
-        if port is None:
-            continue
-        for other in Queue().active():
-            if port in (other.submission.http_port, other.submission.grpc_port):
-                raise JobError(
-                    f"{other.name} has the port {port}. Choose another one with {option}, or "
-                    "cancel that server first."
-                )
-    source, after = _served_source(given["source"][0], request.runs)
-    if source.newest_version(options.step):
-        after = 0  # It need not wait for the job that still trains the model.
-    elif not after:
-        raise JobError(
-            f"{source.name} has no weights yet. Submit the server once it has saved some."
-        )
-    num_devices = max(options.replicas, options.agents or 1, options.num_stages or 1)
-    job = source.job and source.job.model_copy(update={"root": source.root})
-    submission = submit_server(
-        FOLDER_PREFIX + (options.name or source.name),
-        job,
-        num_devices,
-        request,
-        source.path,
-        source.is_huggingface,
-    )
-    is_language_model = source.is_huggingface or isinstance(source.spec, LanguageModelSpec)
-    ports: dict[str, object] = {
-        "http_port": options.port,
-        "grpc_port": options.grpc_port,
-        "after": after,
-    }
-    ports["inference"] = dump_settings(given["source"], options, ServeSettings)
-    return submission.model_copy(update={"is_language_model": is_language_model, **ports})
-
-
 def _model_job(
-    given: Mapping[str, Any], submitted: SubmitOptions, request: Request, queue: Queue
+    given: Mapping[str, Any], options: SubmitOptions, request: Request, queue: Queue
 ) -> Submission:
-    """Queue `predict`, `evaluate` or `export`. It waits for a job that still trains its model."""
-    from coterie.launch.inference.predict import check_files
-    from coterie.pool.submission import submit_at_home, submit_server
-    from coterie.serving.replicas.invitation import check_sendable
+    """Check `predict`, `evaluate` or `export` for the queue."""
+    from coterie.pool.inference_submission import submit_model_job
 
     command = request.words[0]
-    files = given.get("files")
-    if submitted.sweep or submitted.trials or submitted.best or given.get("engine") == "ray":
+    if options.sweep or options.trials or options.best or given.get("engine") == "ray":
         raise JobError(
             f"A queued `{command}` has no --sweep, --trials, --best or --engine. Remove it."
         )
-    name = "/".join(filter(None, [given.get("source") or given["run"], given.get("task")]))
-    source, after = _served_source(name, request.runs)
-    name = run_name_like(submitted.name or f"{command}-{source.name}")
-    options: Any = None
+    settings: PredictOptions | EvaluateOptions | None = None
     if command == "predict":
-        if not (files and given["out"]):
-            raise JobError("A queued `predict` has no screen. Name an input file, and add --out.")
-        options = options_from(PredictOptions, given)
-        options.order("")  # This raises for invalid options.
-    elif command == "evaluate" and files:
-        options = options_from(EvaluateOptions, given)
-        if needs_one_machine(source, files, options, request.runs):
-            options = None
-    if options is None:
-        needs = {"after": after, "model": str(source.path.resolve())}
-        return submit_at_home(name, request, queue).model_copy(update=needs)
-    replace(options, listen="pool").check()
-    if not request.awaits_jobs:
-        check_files(source, files or (), options.out)
-    source = options.sent_source(source)
-    check_sendable(source)
-    num_devices = max(options.agents or 1, options.placement.num_stages or 1)
-    submission = submit_server(
-        name, source.job, num_devices, request, source.path, source.is_huggingface
-    )
-    is_language_model = source.is_huggingface or hasattr(source.spec, "chat_options")
-    values = {"after": after, "is_batch": True, "is_language_model": is_language_model}
-    outputs = [os.path.abspath(options.out)] if options.out else []
-    return submission.model_copy(update={**values, "batch_outputs": outputs})
-
-
-def _served_source(name: str, runs: Path) -> tuple[Source, int]:
-    """Return the model to serve, and the ID of the queued job that still trains it, or else 0."""
-    from coterie.config.job import parse_queued_job
-    from coterie.pool.queue import Queue
-    from coterie.serving.loading.source import Source
-
-    for entry in Queue().active():
-        folder = entry.submission.run_path.resolve()
-        if entry.submission.job and folder in (Path(name).resolve(), (runs / name).resolve()):
-            job = parse_queued_job(entry.submission.job, entry.name)
-            return Source(folder, entry.name, job), entry.id
-    return Source.find(name, runs), 0
+        settings = options_from(PredictOptions, given)
+    elif command == "evaluate":
+        settings = options_from(EvaluateOptions, given)
+    model = given["run" if command == "evaluate" else "source"]
+    return submit_model_job(model, given.get("files") or (), settings, options.name, request, queue)
 
 
 def _describe(queue: Queue, entries: Sequence[Entry], offered: Sequence[str]) -> list[str]:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import gc
 import os
-import re
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, get_args
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -35,12 +34,10 @@ from coterie.cli.training.train import (
     federate_and_exit,
     launch_and_exit,
 )
-from coterie.config.chat_options import ColumnRole
-from coterie.errors import JobError
 from coterie.launch.display.joining import inviting_before_job
 from coterie.launch.display.screens import showing_run
 from coterie.launch.finetuning import Finetuning, write_job
-from coterie.launch.jobs.finetune_settings import FinetuneSettings
+from coterie.launch.jobs.finetune_settings import FinetuneSettings, parse_columns
 from coterie.launch.start.command_clock import timing_command
 from coterie.launch.start.early_imports import fork_server_for_options, split_standby
 from coterie.machine.console.terminal import outliving_terminal
@@ -252,24 +249,6 @@ def _may_hold_pairs(name: str) -> bool:
                     b"chosen" in part and b"rejected" in part for part in (start, file.read())
                 )
     return False
-
-
-def parse_columns(texts: list[str]) -> dict[str, str]:
-    """Parse the values of --columns.
-
-    >>> parse_columns(["prompt=Ticket, in full,response=Reply"])
-    {'prompt': 'Ticket, in full', 'response': 'Reply'}
-    """
-    columns: dict[str, str] = {}
-    for pair in (pair for text in texts for pair in re.split(r",(?=\s*\w+\s*=)", text)):
-        role, _, name = map(str.strip, pair.partition("="))
-        if role not in get_args(ColumnRole) or role in columns or not name:
-            raise JobError(
-                f"--columns cannot use {pair!r}. Name each part once, as in prompt=NAME,"
-                f"response=NAME. The parts are {', '.join(get_args(ColumnRole))}."
-            )
-        columns[role] = name
-    return columns
 
 
 @outliving_terminal()

@@ -9,6 +9,7 @@ from coterie.monitor.error_lines import printable_lines
 
 # Receives the output both as JSON data and as lines. With --json, lines without data go to stderr.
 WriteOutput = Callable[[Mapping[str, Any] | None, Sequence[str]], None]
+Report = tuple[dict[str, Any], list[str]]  # the arguments of such a function
 
 
 def write_lines(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:

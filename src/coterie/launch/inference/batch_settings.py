@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from coterie.serving.loading.source import Source
 
 SCORES_FILE = "scores.json"  # in the folder of a queued evaluation
+LANGUAGE_OPTIONS = ("reward", "tool", "max_new_tokens", "loss", "columns", "ignore", "out")
 SUFFIXES = (".csv", ".json", ".jsonl", ".parquet", ".npy")
 
 
@@ -175,3 +177,31 @@ class PredictSettings(BatchSettings):
                 f"Cannot read {schema} ({error}). Name a file with a JSON schema."
             ) from None
         return Order(self.use_keys, self.bits, outputs, is_pooled, sampling, self.seed, schema)
+
+
+@dataclass(frozen=True)
+class EvaluateSettings(BatchSettings):
+    label: str = ""
+    task: str = ""
+    # These apply to a policy.
+    episodes: int = 100
+    render: Path | None = None
+    seed: int = 0
+    # These apply to language models.
+    reward: list[str] | None = None
+    tool: list[str] | None = None
+    max_new_tokens: int | None = None
+    loss: bool = False
+    columns: list[str] | None = None
+    ignore: list[str] | None = None
+    out: Path | None = None
+
+    @property
+    def has_language_options(self) -> bool:
+        return any(getattr(self, name) for name in LANGUAGE_OPTIONS)
+
+    def reject(self, names: Sequence[str], scope: str) -> None:
+        """Raise JobError if one of these options is given."""
+        for name in names:
+            if (getattr(self, name) or None) != (getattr(EvaluateSettings, name) or None):
+                raise JobError(f"--{name.replace('_', '-')} applies only {scope}. Remove it.")

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 from coterie.config.chat_options import DEFAULT_OPTIONS
 from coterie.data.files.data_file import reading
@@ -58,6 +59,25 @@ def check_probabilities(name: str, logits: object, settings: PredictSettings) ->
         raise JobError(f"{name} does not predict classes. Remove --probabilities.")
     if settings.probabilities and (column == PROBABILITIES or column.startswith(f"{PROBABILITY}_")):
         raise JobError(f"The name {column} is reserved for probabilities. Rename the ID column.")
+
+
+def predict_new_rows(
+    name: str, paths: Sequence[Path], settings: PredictSettings, runs: Path
+) -> tuple[Any, list[dict[str, Any]]] | None:
+    """Return the model and the rows of recommendations or a forecast, or None for other results.
+
+    These rows are not those of the input, so they are no batch job. They are written to
+    `settings.out` if it is set.
+    """
+    if "recommend" in settings.use_keys:
+        from coterie.launch.inference.recommend import predict_top_items
+
+        return predict_top_items(name, paths, settings, runs)
+    if Source.find(name, runs).is_forecast:
+        from coterie.launch.inference.forecast import predict_future
+
+        return predict_future(name, paths, settings, runs)
+    return None
 
 
 @contextmanager

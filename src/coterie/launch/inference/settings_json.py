@@ -11,7 +11,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import fields
 from pathlib import Path
-from typing import get_args, get_type_hints
+from typing import Any, get_args, get_type_hints
 
 from coterie.errors import JobError
 from coterie.launch.inference.settings import ModelSettings
@@ -35,7 +35,7 @@ def load_settings[Settings: ModelSettings](
     """
     stored = json.loads(text)
     hints = get_type_hints(kind)
-    values = {}
+    values: dict[str, Any] = {}
     for name, value in stored["settings"].items():
         if name not in hints:
             raise JobError(f"This release has no setting `{name}`. Run the command again.")

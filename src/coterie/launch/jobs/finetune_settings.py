@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
-from coterie.config.chat_options import SYSTEM_PROMPT
+from coterie.config.chat_options import SYSTEM_PROMPT, ColumnRole
 from coterie.errors import JobError
 from coterie.launch.jobs.run_settings import RunSettings
 
@@ -195,3 +196,21 @@ def _fraction_or_file(text: str) -> float | str:
     if not 0 <= fraction < 1:
         raise JobError(f"--validation is {text}. Use a fraction below 1, such as 0.1, or a file.")
     return fraction
+
+
+def parse_columns(texts: list[str]) -> dict[str, str]:
+    """Parse the values of --columns.
+
+    >>> parse_columns(["prompt=Ticket, in full,response=Reply"])
+    {'prompt': 'Ticket, in full', 'response': 'Reply'}
+    """
+    columns: dict[str, str] = {}
+    for pair in (pair for text in texts for pair in re.split(r",(?=\s*\w+\s*=)", text)):
+        role, _, name = map(str.strip, pair.partition("="))
+        if role not in get_args(ColumnRole) or role in columns or not name:
+            raise JobError(
+                f"--columns cannot use {pair!r}. Name each part once, as in prompt=NAME,"
+                f"response=NAME. The parts are {', '.join(get_args(ColumnRole))}."
+            )
+        columns[role] = name
+    return columns
