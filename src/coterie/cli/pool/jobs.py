@@ -132,8 +132,8 @@ def stop(names: Names, runs: RunsFolder = DEFAULT_RUNS_FOLDER, as_json: AsJson =
         coterie stop support
     """
     with command_output(as_json) as write_output:
-        from coterie.cli.pool.direct_runs import stop_run
         from coterie.pool import control
+        from coterie.pool.direct_runs import stop_run
         from coterie.pool.overview import job_lines, job_row
         from coterie.pool.queue import Queue
         from coterie.pool.waiting import wait_for
@@ -161,8 +161,8 @@ def resume(names: Names, runs: RunsFolder = DEFAULT_RUNS_FOLDER, as_json: AsJson
         coterie resume support
     """
     with command_output(as_json) as write_output:
-        from coterie.cli.pool.direct_runs import resume_run
         from coterie.pool import control
+        from coterie.pool.direct_runs import resume_run
         from coterie.pool.overview import NO_POOL
         from coterie.pool.queue import Queue
 

@@ -255,6 +255,7 @@ def submit(
     with command_output(as_json or given["as_json"]) as write_output:
         from coterie.pool.overview import job_row
         from coterie.pool.queue import Queue, priority_of
+        from coterie.pool.queue_checks import check_dependencies, check_not_queued, ordered_after
         from coterie.pool.submission import submit_training
 
         queue = Queue()
@@ -262,7 +263,8 @@ def submit(
         shared: dict[str, object] = {"on": options.on or []}
         if options.time_limit is not None:
             shared["time_limit_s"] = parse_duration_s(options.time_limit, "--time-limit")
-        after = _dependencies(queue, options.after or ())
+        after = find_jobs(queue, options.after or ())
+        check_dependencies(after)
         offered: list[str] = []
         request = _request(words, given["runs"], options, queue, offered)
         if words[0] in MODEL_COMMANDS:
@@ -276,35 +278,15 @@ def submit(
             submissions = [submit_server(given["source"], settings, request, queue)]
         else:
             job, resumed, _ = _training_job(given, request, write_output)
-            _check_not_queued(queue, resumed)
+            check_not_queued(queue, resumed)
             submissions = [submit_training(job, request, resumed)]
         submissions = [each.model_copy(update=shared) for each in submissions]
-        submissions = [_ordered_after(each, after) for each in submissions]
+        submissions = [ordered_after(each, after) for each in submissions]
         entries = queue.add(submissions, priority)
         if options.remember:
             request.consent.remember()
         result = {"jobs": [*map(job_row, entries)], "sent": offered}
         write_output(result, _describe(queue, entries, offered))
-
-
-def _dependencies(queue: Queue, names: Sequence[str]) -> list[Entry]:
-    entries = find_jobs(queue, names)
-    for entry in entries:
-        if entry.submission.is_server:
-            raise JobError(f"{entry.name} is a server, which never finishes. Correct --after.")
-        if entry.is_aborted:
-            raise JobError(
-                f"{entry.name} has failed or was cancelled. First run: coterie resume {entry.id}"
-            )
-    return entries
-
-
-def _ordered_after(submission: Submission, earlier: Sequence[Entry]) -> Submission:
-    outputs = set(submission.batch_outputs)
-    for entry in earlier:
-        outputs.update(entry.submission.batch_outputs)
-    values = {"after_jobs": [each.id for each in earlier], "batch_outputs": sorted(outputs)}
-    return submission.model_copy(update=values)
 
 
 def _without_run(words: list[str]) -> list[str]:
@@ -322,16 +304,13 @@ def _request(
     words: list[str], runs: Path, options: SubmitOptions, queue: Queue, offered: list[str]
 ) -> Request:
     """Check the options before anything is written. `offered` later receives lines to print."""
+    from coterie.pool.queue_checks import check_pool_version, chosen_devices
     from coterie.pool.refusals import check_command
     from coterie.pool.submission import Request, describe_offer
-    from coterie.pool.versions import await_restart, pool_problem
     from coterie.workspaces.consent import Consent
 
-    await_restart(queue)
-    problem = pool_problem(queue)
-    if problem:
-        raise JobError(problem)
-    chosen = _chosen_devices(queue, options.on or [])
+    check_pool_version(queue)
+    chosen = chosen_devices(queue, options.on or [])
     is_command = words[0] not in COMMANDS
     consent = Consent(
         inputs=options.inputs or [], env=options.env or [], secrets=options.secret or []
@@ -385,21 +364,6 @@ def _request(
         consent=consent,
         on_frozen=lambda job, frozen: offered.extend(describe_offer(job, frozen)),
     )
-
-
-def _chosen_devices(queue: Queue, names: Sequence[str]) -> list[dict[str, Any]]:
-    """Return what is known about the devices that `--on` names."""
-    from coterie.pool.hosts.records import Hosts
-
-    added = {host.name for host in Hosts(queue.folder).all()}
-    devices = queue.devices()
-    chosen = []
-    for name in names:
-        found = [d for d in devices if name in (d["name"], d.get("site", {}).get("machine"))]
-        if not (found or name in added):
-            raise JobError(f"The pool has no machine {name}. List its machines with: coterie queue")
-        chosen += found or [{"name": name}]
-    return chosen
 
 
 def _check_effects(command: str, options: SubmitOptions) -> None:
@@ -506,14 +470,6 @@ def _sweep(
     if space.num_searched:
         write_output(None, [f"The search tries {axis.describe()}." for axis in space.axes])
     return [each.model_copy(update={"sweep_alias": options.name}) for each in submissions]
-
-
-def _check_not_queued(queue: Queue, resumed: Path | None) -> None:
-    if resumed is None:
-        return
-    for entry in queue.active():
-        if entry.submission.run_path.resolve() == resumed.resolve():
-            raise JobError(f"{entry.name} is already in the queue. Wait for it, or cancel it.")
 
 
 def _model_job(

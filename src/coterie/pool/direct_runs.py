@@ -10,8 +10,8 @@ from pathlib import Path
 
 import psutil
 
-from coterie.cli.output import WriteOutput
 from coterie.errors import JobError
+from coterie.launch.display.output import WriteOutput
 from coterie.machine.console.shell_commands import shell_words
 from coterie.machine.processes.process_replacement import run_instead
 from coterie.machine.processes.python_command import module_command
@@ -26,7 +26,8 @@ REQUEST_S = 5.0  # after which a command that does not train or serve receives S
 
 def stop_run(folder: Path) -> str:
     """Ask a run or a server to stop, wait until it has, and return a line for the user."""
-    if (user := find_user(folder)) is None:
+    user = find_user(folder)
+    if user is None:
         return f"{folder.name} is not running."
     send_request(folder, "stop")
     takes_requests = (folder / "job.yaml").exists() or (folder / SERVER_FILE).exists()
