@@ -28,5 +28,5 @@ def test_accents_in_comments_are_read_in_any_encoding(tmp_path: Path) -> None:
 def test_accents_in_values_name_the_encoding(tmp_path: Path) -> None:
     path = tmp_path / "job.yaml"
     path.write_bytes(TEXT.replace("batch: 8", "root: Daten/Zoë").encode("cp1252"))
-    with pytest.raises(JobError, match=r"line 2 .* probably in cp1252 \(.*\): 'root: Daten/Zoë'"):
+    with pytest.raises(JobError, match=r"line 2 .* may be in .*cp1252 \(.*\): 'root: Daten/Zoë'"):
         read_mapping(path, "job")

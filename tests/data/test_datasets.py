@@ -56,7 +56,7 @@ def test_parquet(tmp_path):
 
 def test_skipped_rows_are_reported_and_a_class_is_never_a_total(tmp_path, capsys):
     path = tmp_path / "t.csv"
-    path.write_bytes("grade,Größe\nAverage,2\nAverage,2\ngrün,3\nTotal,7\n".encode("cp1252"))
+    path.write_bytes("grade,Größe\nAverage,2\nAverage,2\ngrün,3\nTotal,7\n".encode())
     inputs, labels = read_table(path, ["größe"], "grade", ["average", "grün"]).tensors
     assert (inputs.tolist(), labels.tolist()) == ([[2], [2], [3]], [0, 0, 1])
     assert "t.csv: Line 5 ('Total') is skipped" in capsys.readouterr().err

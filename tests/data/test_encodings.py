@@ -51,22 +51,29 @@ def test_a_table_is_read_like_its_copy_in_utf8(tmp_path, encoding):
     assert next(tables).rows == next(tables).rows
 
 
-@pytest.mark.parametrize(
-    ("encoding", "text"),
-    [
-        ("cp932", "髙橋①,㈱山﨑,売上金額,ふりがな\n1,2,3,4\n"),
-        ("cp1252", "Temp (°C),µg/m³\n1,2\n"),
-    ],
-    ids=["kanji of Windows", "units"],
-)
-def test_common_signs_do_not_make_an_encoding_unclear(encoding, text):
+def test_the_added_kanji_of_windows_are_read():
+    content = (TEXTS["cp932"] + "髙橋①,㈱山﨑\n").encode("cp932")
+    assert text_encoding.detect_encoding(content) == "cp932"
+
+
+def test_norwegian_towns_are_not_read_as_baltic(tmp_path):
+    text = "town;quantity\r\n" + "Oslo;1\r\nTromsø;2\r\nBodø;3\r\n" * 30
+    source = write(tmp_path / "a.csv", text, "cp1252")
+    assert choose_encoding([source], None) == ("", [])
+    with pytest.raises(JobError, match=r"cp1252 .*'Tromsø;2'.*--encoding"):
+        read_records(source, ["town"])
+    assert read_records(source.read_as("cp1252"), ["town"]).column("town")[1] == "Tromsø"
+
+
+@pytest.mark.parametrize("encoding", ["cp1250", "iso8859-2"])
+def test_a_rare_encoding_is_not_taken_for_that_of_windows(encoding):
+    text = "opis\nSąsiedzi świętują dziś\nKsiążka leży na środku\nWłaśnie są w mieście\n"
     assert text_encoding.detect_encoding(text.encode(encoding)) == encoding
 
 
-def test_the_candidates_are_shown_where_they_differ(tmp_path, monkeypatch):
-    monkeypatch.setattr(text_encoding, "likely_encodings", lambda *_: ["cp1251", "cp1252"])
-    source = write(tmp_path / "a.csv", f"a,b\n{'word ' * 30}да,1\n", "cp1251")
-    with pytest.raises(JobError, match=r"cp1251.* да,1', or in cp1252.* äà,1'"):
+def test_the_candidates_are_shown_where_they_differ(tmp_path):
+    source = write(tmp_path / "a.csv", f"a,b\n{'word ' * 30}Bodø,1\n", "cp1252")
+    with pytest.raises(JobError, match=r"in cp1252 [^:]*: '[word ]* Bodø,1'"):
         read_records(source, ["a"])
 
 
@@ -84,23 +91,25 @@ def test_numbered_cells_do_not_outweigh_the_others():
     assert text_encoding.detect_encoding(text.encode("cp1251")) == "cp1251"
 
 
-def test_an_unclear_encoding_stops_only_a_reader_that_depends_on_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(text_encoding, "likely_encodings", lambda *_: ["cp1251", "cp1252"])
-    source = write(tmp_path / "a.csv", "a,b\nда,1\n", "cp1251")
+def test_an_unclear_encoding_stops_only_a_reader_that_depends_on_it(tmp_path):
+    source = write(tmp_path / "a.csv", "a,b\nBodø,1\n", "cp1252")
     assert choose_encoding([source], None) == ("", [])
     assert read_records(source, ["b"]).column("b") == ["1"]
-    with pytest.raises(
-        JobError, match=r"line 2 .*cp1251.*'да,1', or in cp1252.*'äà,1'.*--encoding"
-    ):
+    assert read_table(source.path, ["b"]).tensors[0].tolist() == [[1]]
+    with pytest.raises(JobError, match=r"line 2 is not in UTF-8, but may be in .*--encoding"):
         read_records(source, ["a"])
 
 
-def test_known_names_and_the_encoding_of_the_run_decide_in_a_short_file(tmp_path):
-    source = write(tmp_path / "a.csv", "男,b\n1,2\n", "big5")
-    assert choose_encoding([source], None, ["男"])[0] == "cp950"
-    assert read_table(source.path, ["男"]).tensors[0].tolist() == [[1]]
+def test_a_short_table_needs_its_encoding_named(tmp_path):
+    source = write(tmp_path / "a.csv", "Größe,b\n1,2\n", "cp1252")
+    with pytest.raises(JobError, match="line 1 is not in UTF-8"):
+        read_table(source.path, ["Größe"])
+    assert read_table(source.path, ["Größe"], encoding="cp1252").tensors[0].tolist() == [[1]]
+
+
+def test_the_encoding_of_the_run_applies_to_a_file_that_passes_for_utf8(tmp_path):
     source = write(tmp_path / "a.csv", "price\n5元\n", "gbk")  # This is also valid UTF-8.
-    encoding, _ = choose_encoding([source], None, usual="gb18030")
+    encoding, _ = choose_encoding([source], None, of_run="gb18030")
     assert read_records(source.read_as(encoding), ["price"]).column("price") == ["5元"]
 
 
@@ -113,10 +122,16 @@ def test_damaged_utf8_is_not_taken_for_another_encoding(tmp_path, end, encoding)
         read_records(DataSource.of(path).read_as(encoding), ["город"])
 
 
-def test_a_damaged_line_does_not_change_the_detected_encoding(tmp_path):
+def test_a_file_that_mixes_utf8_with_another_encoding_is_refused(tmp_path):
+    text = "Les élèves répètent leur leçon à côté de la fenêtre\n"
+    (path := tmp_path / "a.csv").write_bytes(f"a\n{text}".encode() + text.encode("cp1252"))
+    assert choose_encoding([path], None) == ("", [])
+
+
+def test_a_damaged_line_does_not_lead_to_another_encoding(tmp_path):
     (path := tmp_path / "a.csv").write_bytes(TEXTS["gb18030"].encode("gbk") + b"\xb1,4\n")
     assert choose_encoding([path], None) == ("", [])
-    with pytest.raises(JobError, match="probably in gb18030"):
+    with pytest.raises(JobError, match="not in UTF-8"):
         read_records(path, ["城市"])
     with pytest.raises(JobError, match="Line 5 is not valid in gb18030"):
         read_records(DataSource.of(path).read_as("gb18030"), ["城市"])
@@ -136,7 +151,7 @@ def test_a_job_is_read_in_its_encoding_and_never_guesses(tmp_path):
     columns = [{"name": "城市", "type": "text"}]
     keys = {"train": "a.csv", "test": "a.csv", "label": "价格", "columns": columns}
     assert len(read_datasets(TableSpec(**keys, encoding="GBK"), tmp_path)[0]) == 3
-    with pytest.raises(JobError, match=r"probably in gb18030.*`encoding`"):
+    with pytest.raises(JobError, match=r"may be in gb18030.*`encoding`"):
         read_datasets(TableSpec(**keys), tmp_path)
     assert not {"encoding", "data_version", "missing"} & TableSpec(**keys).model_dump().keys()
 

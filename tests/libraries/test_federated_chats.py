@@ -99,7 +99,7 @@ def test_a_private_record_is_a_whole_text_and_counts_even_if_it_is_skipped():
 def test_a_guest_and_not_the_owner_decides_how_its_file_is_read():
     Path("own.csv").write_text("问题;回答;rating\n你好;很好;5\n再见;不;1\n", "gb18030")
     keys = {"columns": {"prompt": "问题", "response": "回答"}, "keep": ["rating>=4"]}
-    data = own_data(train="own.csv", **keys)
+    data = own_data(train="own.csv", encoding="gbk", **keys)
     (((example,),), _) = data.load()
     assert "很好" in byte_tokenizer().decode(example["input_ids"])
     data.terms.job["task"] |= {"keep": ["secret=1"], "validation": "own.csv", "adapter": "own"}

@@ -89,7 +89,7 @@ def read(reader, path, text, encoding="utf-8"):
 @pytest.mark.parametrize(
     ("name", "text", "encoding"),
     [
-        ("a.csv", "b;Größe\r\n2;1\r\n4;3\r\n", "cp1252"),
+        ("a.csv", "b;Größe\r\n2;1\r\n4;3\r\n", "utf-8-sig"),
         ("a.csv", "b,Größe\n2,1\n4,3\n", "utf-32"),
         ("a.txt", "b\tGröße\r\n2\t1\r\n4\t3\r\n", "utf-16"),
         ("a.json", '{"b": [2, 4], "Größe": [1, 3]}', "utf-8"),

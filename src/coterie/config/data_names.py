@@ -9,7 +9,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field
 
-from coterie.config.legacy_encodings import standard_name
+from coterie.config.text_encoding import standard_name
 
 DataNames = str | Annotated[list[str], Field(min_length=1)]
 Encoding = Annotated[str, AfterValidator(standard_name)]

@@ -1,28 +1,61 @@
 """Decodes job files and data files, which may be in Unicode or in a legacy encoding.
 
-Only `detect_encoding` guesses. A command calls it, reports the result and stores it in the job, so
-that every later reader decodes the file in the same way.
+Only `detect_encoding` guesses, with one call of chardet. A command calls it, reports the result
+and stores it in the job, so that every later reader decodes the file in the same way.
 """
 
 from __future__ import annotations
 
 import codecs
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 
-from coterie.config.legacy_encodings import (
-    MULTI_BYTE,
-    decoded,
-    describe,
-    has_utf8,
-    likely_encodings,
-    sample_fields,
-)
-from coterie.config.legacy_encodings import WINDOWS as WINDOWS
 from coterie.errors import JobError
 
+MULTI_BYTE = {
+    "gb18030": "Simplified Chinese",
+    "cp950": "Traditional Chinese",
+    "cp932": "Japanese",
+    "euc_jp": "Japanese",
+    "cp949": "Korean",
+}
+COMMON_ENCODINGS = {
+    "cp1252": "Western European",
+    "cp1250": "Central European",
+    "cp1251": "Cyrillic",
+    "cp1253": "Greek",
+    "cp1254": "Turkish",
+    "cp1255": "Hebrew",
+    "cp1256": "Arabic",
+    "cp1257": "Baltic",
+    "cp1258": "Vietnamese",
+    "cp874": "Thai",
+    "koi8-r": "Cyrillic",
+    "cp866": "Cyrillic",
+    **MULTI_BYTE,
+}
+# Without these candidates, chardet would take their files for a similar code page of Windows.
+RARE_ENCODINGS = ("iso8859-2", "iso8859-5", "cp850", "cp852", "mac-roman", "mac-cyrillic")
+ENCODINGS = (*COMMON_ENCODINGS, *RARE_ENCODINGS)
+# chardet has one model for each family of encodings, and names it after another member.
+CHARDET_NAMES = {"cp950": "big5hkscs", "euc_jp": "euc_jis_2004"}
+# Windows writes these supersets under the names of the standards.
+SUPERSETS = {
+    "gb2312": "gb18030",
+    "gbk": "gb18030",
+    "big5": "cp950",
+    "shift_jis": "cp932",
+    "euc_kr": "cp949",
+}
+# The confidence by which the best candidate must lead. `benchmarks.operations.encodings` shows
+# how many files a value refuses and garbles.
+MIN_CONFIDENCE_LEAD = 0.05
+NUM_TOP_LINES = 50
+NUM_SAMPLED_LINES = 5000
+MAX_LINE_BYTES = 1 << 16
+MAX_SAMPLE_BYTES = 20_000
 CHUNK_BYTES = 1 << 20
-MAX_CANDIDATES = 4
+MAX_SHOWN_CANDIDATES = 4
 CONTEXT_BYTES = 30
 SAVE_AS_UTF8 = "Save the file as UTF-8."
 NAME_ENCODING = (
@@ -30,6 +63,36 @@ NAME_ENCODING = (
     "file as UTF-8."
 )
 _BOMS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_SEPARATORS = re.compile(rb'[,;\t"]+')  # No character of several bytes contains one of these.
+# Other encodings almost never form these words of UTF-8 by chance.
+_UTF8_WORD = re.compile(
+    rb"([\xe0-\xef][\x80-\xbf]{2}){4}"  # four characters of an Asian script
+    rb"|([\xd0\xd1\xd8\xd9][\x80-\xbf]){5}"  # five Cyrillic or Arabic letters
+    rb"|[a-z][\xc3-\xc5][\x80-\xbf][a-z]"  # an accent within a Latin word
+)
+
+
+def standard_name(name: str) -> str:
+    """Return the codec that reads an encoding, or raise ValueError.
+
+    >>> standard_name("GBK"), standard_name("Windows-1251")
+    ('gb18030', 'cp1251')
+    """
+    try:
+        "a".encode(name)
+    except LookupError, ValueError:
+        raise ValueError(
+            f"{name!r:.40} is not an encoding. Name one such as gb18030, big5, shift_jis, euc-kr "
+            "or cp1251."
+        ) from None
+    codec = codecs.lookup(name).name
+    return SUPERSETS.get(codec, codec)
+
+
+def describe(encoding: str) -> str:
+    """Name an encoding with the language that it is used for."""
+    language = COMMON_ENCODINGS.get(encoding)
+    return f"{encoding} ({language})" if language else encoding
 
 
 def decode_text(content: bytes, errors: str = "strict") -> str:
@@ -55,28 +118,97 @@ def wide_encoding(content: bytes) -> str:
     return ""
 
 
-def _is_unicode(content: bytes) -> bool:
-    """Check for a mark of Unicode or for valid UTF-8, without holding the text of a large file."""
-    if content.isascii() or content.startswith(_BOMS) or b"\0" in content:
-        return True
+def _is_valid(content: bytes, encoding: str) -> bool:
+    """Check whether the content decodes, without holding the text of a large file."""
     chunks = (content[n : n + CHUNK_BYTES] for n in range(0, len(content), CHUNK_BYTES))
     try:
-        for _ in codecs.iterdecode(chunks, "utf-8"):
+        for _ in codecs.iterdecode(chunks, encoding):
             pass
     except UnicodeDecodeError:
         return False
     return True
 
 
-def detect_encoding(content: bytes, words: Collection[str] = (), usual: str = "") -> str:
-    """Return the encoding of a file, or "" if it is in Unicode or can be read in several ways.
+def _is_unicode(content: bytes) -> bool:
+    """Check for a mark of Unicode or for valid UTF-8."""
+    if content.isascii() or content.startswith(_BOMS) or b"\0" in content:
+        return True
+    return _is_valid(content, "utf-8")
 
-    `words` are cells that the file should have, and `usual` is the encoding of related files.
-    """
+
+def detect_encoding(content: bytes) -> str:
+    """Return the encoding of a file, or "" if it is in Unicode or chardet is unsure."""
     if _is_unicode(content):
-        return usual if _overrules_unicode(content, usual) else ""
-    found = likely_encodings(sample_fields(content), words, usual)
-    return found[0] if len(found) == 1 and decoded(content, found[0]) else ""
+        return ""
+    candidates, is_sure = _candidates(content)
+    return candidates[0] if is_sure and _is_valid(content, candidates[0]) else ""
+
+
+def _candidates(content: bytes) -> tuple[list[str], bool]:
+    """Return the likely encodings with the best first, and whether chardet is sure of that one."""
+    import chardet
+
+    cells = sample_cells(content)
+    if not cells or _has_utf8(cells):
+        return [], False
+    sample = b" ".join(cells)
+    encodings = {CHARDET_NAMES.get(name, name): name for name in ENCODINGS}
+    results = chardet.detect_all(
+        sample,
+        ignore_threshold=True,
+        max_bytes=MAX_SAMPLE_BYTES,
+        compat_names=False,
+        include_encodings=encodings,
+        no_match_encoding=None,
+    )
+    # Encodings that give the same text do not compete, and the most common one stands for them.
+    texts = {name: sample.decode(name, "replace") for name in ENCODINGS}
+    confidences: dict[str, float] = {}
+    for result in results:
+        if found := encodings.get(result["encoding"] or ""):
+            most_common = next(name for name in ENCODINGS if texts[name] == texts[found])
+            confidences.setdefault(most_common, result["confidence"])
+    if not confidences:
+        return [], False
+    best, *others = confidences
+    min_confidence = confidences[best] - MIN_CONFIDENCE_LEAD
+    # A rare encoding competes only from the first place. Otherwise ISO 8859-2, which shares most
+    # letters with cp1250, would have ordinary Polish and Czech files refused.
+    rivals = [
+        name for name in others if name in COMMON_ENCODINGS and confidences[name] > min_confidence
+    ]
+    return [best, *rivals], min_confidence >= 0 and not rivals
+
+
+def sample_cells(content: bytes) -> list[bytes]:
+    """Sample the distinct non-ASCII cells of a file, from its first lines and then all over it.
+
+    Numbers, markup and repeated values would only mislead chardet.
+    """
+    lines = [line for line in content.splitlines() if not line.isascii()]
+    stride = 1 + len(lines) // NUM_SAMPLED_LINES
+    distinct: dict[bytes, bytes] = {}
+    for line in lines[:NUM_TOP_LINES] + lines[::stride]:
+        cells = _SEPARATORS.split(line[:MAX_LINE_BYTES])
+        if len(line) > MAX_LINE_BYTES and len(cells) > 1:
+            cells.pop()  # It may end within a character.
+        for cell in cells:
+            if not cell.isascii():  # Cells that differ only in a number count once.
+                distinct.setdefault(cell.translate(None, b"0123456789 "), cell.strip())
+    return [*distinct.values()]
+
+
+def _has_utf8(cells: list[bytes]) -> bool:
+    """Check whether a file is damaged UTF-8, or mixes it with another encoding.
+
+    No encoding reads such a file correctly, but chardet is often sure of one.
+    """
+    text = b" ".join(cells).decode(errors="replace")
+    num_invalid = text.count("\N{REPLACEMENT CHARACTER}")
+    num_valid = len(text) - len(text.encode("ascii", "ignore")) - num_invalid
+    if num_valid > 4 * num_invalid:
+        return True
+    return any(_UTF8_WORD.search(cell) and _is_valid(cell, "utf-8") for cell in cells)
 
 
 def as_unicode(content: bytes, encoding: str) -> bytes:
@@ -88,9 +220,9 @@ def as_unicode(content: bytes, encoding: str) -> bytes:
     if not encoding:
         return content
     if _is_unicode(content):
-        if not _overrules_unicode(content, encoding):
+        if not passes_for_unicode(content, encoding):
             return content
-    elif has_utf8(sample_fields(content)):
+    elif _has_utf8(sample_cells(content)):
         return content  # `parse_text` names the line that differs from the others.
     try:
         return content.decode(encoding).encode()
@@ -102,9 +234,9 @@ def as_unicode(content: bytes, encoding: str) -> bytes:
         ) from None
 
 
-def _overrules_unicode(content: bytes, encoding: str) -> bool:
-    """Check whether a file has this encoding although it passes for UTF-8, as 元 in GBK does."""
-    if content.startswith(_BOMS):
+def passes_for_unicode(content: bytes, encoding: str) -> bool:
+    """Check whether a file has a named encoding although it is valid UTF-8, as 元 in GBK is."""
+    if content.startswith(_BOMS) or not _is_unicode(content):
         return False
     if b"\0" in content:
         return encoding.startswith(("utf-16", "utf-32"))
@@ -113,27 +245,7 @@ def _overrules_unicode(content: bytes, encoding: str) -> bool:
     # In UTF-8, these languages need three bytes for a character, and accents start with C2 or C3.
     if encoding not in MULTI_BYTE or re.search(rb"[\xe0-\xff]", content):
         return False
-    return bool(re.search(rb"[\xc4-\xdf]", content) and decoded(content, encoding))
-
-
-def parse_legacy_text[T](content: bytes, parse: Callable[[str], T]) -> T:
-    """Parse a file that may also be in the Windows encoding, in which Excel saves CSV.
-
-    A wrong guess must not change the result, so `parse` may accept only numbers and known names.
-
-    >>> parse_legacy_text("Größe".encode(WINDOWS), ["Alter", "Größe"].index)
-    1
-    """
-    if (text := _decode_unicode(content, "a text file")) is not None:
-        return parse(text)
-    try:
-        return parse(content.removeprefix(codecs.BOM_UTF8).decode(WINDOWS, errors="replace"))
-    except JobError as error:
-        if str(error).isascii():
-            raise
-        raise JobError(
-            f"{error} The file is not in UTF-8. If letters look wrong here, save it as UTF-8."
-        ) from None
+    return bool(re.search(rb"[\xc4-\xdf]", content) and _is_valid(content, encoding))
 
 
 def _decode_unicode(content: bytes, name: str) -> str | None:
@@ -158,7 +270,7 @@ def parse_text[T](
 
     Accented letters in comments, for example, do not affect the result.
 
-    >>> parse_text("# café".encode(WINDOWS), "a job file", lambda text: text.split("#")[0])
+    >>> parse_text("# café".encode("cp1252"), "a job file", lambda text: text.split("#")[0])
     ''
     """
     if (text := _decode_unicode(content, name)) is not None:
@@ -166,21 +278,30 @@ def parse_text[T](
     either, other = (_outcome(parse, _replace_others(content, letter)) for letter in "xy")
     if either == other:
         return parse(_replace_others(content, "x"))
+    raise _encoding_error(content, name, remedy)
+
+
+def _encoding_error(content: bytes, name: str, remedy: str) -> JobError:
+    """Name the first line that is not in UTF-8, and show it in each likely encoding."""
     lines = content.split(b"\n")
-    others = [n for n, line in enumerate(lines) if not _is_unicode(line)] or [0]
-    in_values = [n for n in others if not lines[n].partition(b"#")[0].isascii()]
-    number = (in_values or others)[0]
+    invalid = [n for n, line in enumerate(lines) if not _is_unicode(line)] or [0]
+    outside_comments = [n for n in invalid if not lines[n].partition(b"#")[0].isascii()]
+    number = (outside_comments or invalid)[0]
     problem = f"Cannot read {name}: line {number + 1} is not in UTF-8"
     line = lines[number].strip()
     num_ascii = len(line) - len(line.lstrip(bytes(range(128))))
     line = line[max(0, num_ascii - CONTEXT_BYTES) :]  # The readings differ only after this part.
-    if not (encodings := likely_encodings(sample_fields(content))[:MAX_CANDIDATES]):
-        raise JobError(
+    candidates, _ = _candidates(content)
+    if not candidates:
+        return JobError(
             f"{problem}: {line.decode(errors='replace')!r:.60}. The file may be damaged or mix "
             "encodings. Correct the line, and save the file as UTF-8."
         )
-    readings = (f"{describe(each)}: {line.decode(each, 'replace')!r:.60}" for each in encodings)
-    raise JobError(f"{problem}, but probably in {', or in '.join(readings)}. {remedy}")
+    readings = [
+        f"{describe(encoding)}: {line.decode(encoding, 'replace')!r:.60}"
+        for encoding in candidates[:MAX_SHOWN_CANDIDATES]
+    ]
+    return JobError(f"{problem}, but may be in {', or in '.join(readings)}. {remedy}")
 
 
 def _outcome[T](parse: Callable[[str], T], text: str) -> T | str:

@@ -170,7 +170,7 @@ class OwnData:
         if not PINNED.fullmatch(spec.revision or ""):  # It could be a private model of this guest.
             raise JobError("The federation's terms do not identify its base model. Do not join it.")
         own = file.model_dump(include={"columns", "keep", "ignore"})
-        own["encoding"] = self._decoded(source, [*file.columns.values()]).encoding or None
+        own["encoding"] = self._decoded(source).encoding or None
         keys = spec.model_dump() | own
         spec = validate(LanguageModelSpec, keys, "Your data file", "the data file", "correct it")
         try:
@@ -192,7 +192,7 @@ class OwnData:
             *known_values(spec.columns, spec.classes),
             *(v for m in values.values() for v in m),
         ]
-        data = self._decoded(source, [*own_names, *known], spec.skips_sums)
+        data = self._decoded(source, spec.skips_sums)
 
         def read() -> CsvTable:
             table = read_records(data, own_names, known).by_record(self.file.decimal or "")
@@ -200,8 +200,8 @@ class OwnData:
 
         return read_dataset(source, spec, read=read, remedy=MAPPING_REMEDY)
 
-    def _decoded(self, path: Path, words: Sequence[str], skips_sums: bool = False) -> DataSource:
-        encoding, notes = choose_encoding([path], self.file.encoding, words)
+    def _decoded(self, path: Path, skips_sums: bool = False) -> DataSource:
+        encoding, notes = choose_encoding([path], self.file.encoding)
         if notes:
             warn(
                 path, [f"It is read as {encoding}. To change that, set `encoding` in a data file."]
@@ -229,7 +229,7 @@ class OwnData:
         dtype = {name: dtype for dtype, name in DATATYPES.items()}.get(spec.datatype)
         transform = self._transform()
         raw_dtype = dtype if dtype is not None and transform is None else torch.float32
-        data = self._decoded(path, [*columns, label, *signature.classes])
+        data = self._decoded(path)
         table = read_adjusted_table(
             data, columns, own_label, signature.classes, raw_dtype, self._adjust
         )

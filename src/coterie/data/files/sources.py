@@ -6,14 +6,19 @@ import glob
 import hashlib
 import os
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coterie.config.data_names import is_on_hub, split_part, uncompressed
-from coterie.config.legacy_encodings import describe, sample_fields, standard_name
-from coterie.config.text_encoding import detect_encoding
+from coterie.config.text_encoding import (
+    describe,
+    detect_encoding,
+    passes_for_unicode,
+    sample_cells,
+    standard_name,
+)
 from coterie.data.files.data_file import BINARY, DataFile, stored_files
 from coterie.data.files.data_file import reading as reading
 from coterie.data.files.hub_dataset import HubSplit
@@ -163,43 +168,50 @@ def files_of(data: Data) -> list[DataFile]:
 
 
 def choose_encoding(
-    data: Sequence[Data], given: str | None, words: Collection[str] = (), usual: str | None = None
+    data: Sequence[Data], given: str | None, of_run: str | None = None
 ) -> tuple[str, list[str]]:
     """Return the encoding of the files that are not in Unicode, and a note if it was detected.
 
-    If it is unclear, the result is "", and a reader that depends on it names the candidates.
+    If it is unclear, the result is "", and a reader that depends on it refuses the file.
 
     Args:
         data: The files, which must not differ in their encoding.
         given: The encoding that the user has named, if any.
-        words: Cells that the files should have, such as the names of columns.
-        usual: The encoding of the data on which the model was trained.
+        of_run: The encoding of the data on which the model was trained. It applies to a file that
+            is valid UTF-8 only by chance, as it did in training.
     """
     if given:
         try:
             return standard_name(given), []
         except ValueError as error:
             raise JobError(str(error)) from None
-    chosen = first_name = example = ""
+    chosen = ""
+    first_name = ""
+    notes = []
     for file in (file for each in data for file in files_of(each)):
         with reading(file):
             if not file.path.is_file() or file.suffix in BINARY:  # A pipe can be read only once.
                 continue
-            if not (chosen or usual) and file.is_utf8():
+            if not of_run and file.is_utf8():
                 continue
-            found = detect_encoding(content := file.read_bytes(), words, chosen or usual or "")
-        if found and not chosen:
+            content = file.read_bytes()
+        found = detect_encoding(content)
+        if of_run and passes_for_unicode(content, of_run):
+            found = of_run
+        if not found or found == chosen:
+            continue
+        if not chosen:
             chosen = found
             first_name = file.name
-            example = b", ".join(sample_fields(content)[:4]).decode(found, "replace")
-        elif found not in ("", chosen):
+            example = b", ".join(sample_cells(content)[:4]).decode(found, "replace")
+            notes.append(
+                f"{file} is read as {describe(found)}, which gives {example[:40]!r}. If that is "
+                "wrong, name another encoding with --encoding."
+            )
+        elif content.decode(chosen, "replace") != content.decode(found, "replace"):
             raise JobError(
                 f"{first_name} is in {describe(chosen)}, but {file} seems to be in "
                 f"{describe(found)}. Save the files as UTF-8, or name their common encoding with "
                 "--encoding."
             )
-    note = (
-        f"{first_name} is read as {describe(chosen)}, which gives {example[:40]!r}. If that is "
-        "wrong, name another encoding with --encoding."
-    )
-    return chosen, [note] if chosen else []
+    return chosen, notes

@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
-from coterie.config.text_encoding import parse_legacy_text
 from coterie.data.features.column_cells import spelling
 from coterie.data.files.data_file import EXCEL, DataFile
 from coterie.data.files.sources import Data, DataSource, choose_encoding, files_of
@@ -52,8 +51,8 @@ def read_table(
         classes: The class names. A label becomes its index in this list. If the list is empty,
             labels are read as numbers.
         dtype: The dtype of the inputs.
-        encoding: The encoding of a CSV file that is not in Unicode. By default, it is the one in
-            which the file has the names of the columns and classes.
+        encoding: The encoding of a CSV file that is not in Unicode. By default, it is detected,
+            and a file whose encoding is unclear is refused.
 
     Returns:
         A dataset of the inputs and, if `label` is given, the labels.
@@ -63,9 +62,7 @@ def read_table(
             names the line and column of the first invalid cell.
     """
     source = DataSource.of(path)
-    names = [*columns, label or "", *classes]
-    if encoding or not all(map(str.isascii, names)):  # Otherwise, every encoding gives one result.
-        source = source.read_as(choose_encoding([source], encoding, names)[0])
+    source = source.read_as(choose_encoding([source], encoding)[0])
     return read_adjusted_table(source, columns, label, classes, dtype, lambda table: table)
 
 
@@ -90,14 +87,9 @@ def read_adjusted_table(
             tensors.append(_convert(numbers_SC[:, -1:], torch.float32, [label], table)[:, 0])
         return tensors
 
-    def parse(text: str) -> list[Tensor]:
+    def parse(text: str) -> CsvTable:
         whole = parse_csv(text, wanted, classes=classes, is_sheet=file.suffix == EXCEL)
-        table = adjust(whole.select(wanted))
-        warn(path, table.notes)
-        numbers = table.select(numeric)
-        numbers_SC = numbers.numbers()
-        warn(path, numbers.number_notes())
-        return as_tensors(numbers_SC, table)
+        return whole.select(wanted)
 
     with reading(path):
         file = _only_file(path)
@@ -105,7 +97,12 @@ def read_adjusted_table(
             numbers_SC, texts = _read_parquet(file, numeric, wanted[len(numeric) :], adjust)
             tensors = as_tensors(numbers_SC, texts)
         else:
-            tensors = parse_legacy_text(file.read_unicode(), parse)
+            table = adjust(file.parse("a table", parse))
+            warn(path, table.notes)
+            numbers = table.select(numeric)
+            numbers_SC = numbers.numbers()
+            warn(path, numbers.number_notes())
+            tensors = as_tensors(numbers_SC, table)
     dataset = TensorDataset(*tensors)
     vars(dataset).update(columns=tuple(columns), classes=tuple(classes))  # for the signature
     mark_raw(tensors[0])

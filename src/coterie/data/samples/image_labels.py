@@ -133,15 +133,18 @@ def refuse_other_labels(folder: Path, paths: Sequence[Path], classes: Mapping[Pa
         raise JobError(f"{doubts[-1]}. Name the column of the classes with --label.{other}")
 
 
-def _read(file: Path, needed: Sequence[str]) -> CsvTable:
+def _read(file: Path, needed: Sequence[str], unclear_as: str = "") -> CsvTable:
     source = DataSource.of(file)
-    source = source.read_as(choose_encoding([source], None, needed)[0])
+    encoding, _ = choose_encoding([source], None)
+    source = source.read_as(encoding or unclear_as)
     return read_all_columns(source, needed, lambda names: [*filter(None, names)])
 
 
 def _try_to_read(file: Path) -> CsvTable | None:
+    """Read a table only to see whether it describes the images."""
     with suppress(JobError):  # A dataset may come with tables that have nothing to do with labels.
-        return _read(file, [])
+        # An unclear encoding must not hide the table. Latin-1 keeps different cells different.
+        return _read(file, [], unclear_as="latin-1")
     return None
 
 

@@ -18,7 +18,6 @@ from numpy.typing import NDArray
 
 from coterie.config.column_spec import ColumnSpec
 from coterie.config.installed import require_package
-from coterie.config.text_encoding import parse_legacy_text
 from coterie.data.features.column_cells import without_marks
 from coterie.data.features.table_encoding import (
     known_values,
@@ -201,15 +200,16 @@ class FileReader:
         if self._content == "text":
             return self._read_text_table(file)
 
-        def parse(text: str) -> tuple[CsvTable, NDArray[np.float64]]:
+        def parse(text: str) -> CsvTable:
             table = parse_csv(text, self.columns, is_sheet=file.suffix == EXCEL)
             # Without a header, `select` fails unless each position stands for one named column.
             if self.columns and (table.names or len(table.rows[0]) != len(self.columns)):
                 table = table.select(self.columns)
-            warn(file, [*table.notes, *self._note_column_order(table)])
-            return table, table.numbers()
+            return table
 
-        table, numbers = parse_legacy_text(file.read_unicode(), parse)
+        table = file.parse("a table", parse)
+        warn(file, [*table.notes, *self._note_column_order(table)])
+        numbers = table.numbers()
         warn(file, table.number_notes())
         if table.names:
             return self._fit([numbers], len(numbers))

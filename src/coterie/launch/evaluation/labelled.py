@@ -46,8 +46,7 @@ def score_labelled(
     """Return the version of the model's weights, and their scores."""
     device = "cpu" if settings.uses_agents else settings.device or None
     trained = load_trained(source, settings.step, device=device, model=settings.model or None)
-    names = [label, *(trained.signature.columns if trained.signature else ())]
-    data = as_run_reads(DataSource.of(files), source.spec, settings.encoding, names)
+    data = as_run_reads(DataSource.of(files), source.spec, settings.encoding)
 
     def predict(
         model: Any, inputs: Arrays, places: Sequence[str], output: str = "", use: Any = ()

@@ -81,7 +81,7 @@ def evaluate_language_models(
         )
     runs = [each for each in sources.values() if isinstance(each.spec, LanguageModelSpec)]
     lead = runs[-1] if runs else None
-    data = as_run_reads(data, lead and lead.spec, choices.encoding, [*choices.columns.values()])
+    data = as_run_reads(data, lead and lead.spec, choices.encoding)
     spec, root = _spec(lead, data, choices)
     if spec.online and needs_caller(spec.online.functions):
         raise JobError(

@@ -132,7 +132,7 @@ def _read(batch: Batch, paths: Sequence[Path], settings: PredictSettings, suffix
         data = DataSource.of(path)
         is_folder = is_image_folder(path)
         files += expand_folder(
-            path if is_folder else as_run_reads(data, spec, settings.encoding, model.columns),
+            path if is_folder else as_run_reads(data, spec, settings.encoding),
             is_audio=model.forms[0][0].content == "audio",
         )
     names_files = len(files) > 1 or is_image_folder(paths[0])

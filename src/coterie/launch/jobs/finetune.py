@@ -223,7 +223,7 @@ def _encoding(
     names = (each for each in (spec.train, spec.validation) if isinstance(each, str | list))
     data = [DataSource.of(each, root) for each in names if each]
     given = spec.encoding or (resumed.encoding if resumed else None)
-    return choose_encoding(data, given, [*spec.columns.values()])
+    return choose_encoding(data, given)
 
 
 def _complete_values(

@@ -49,8 +49,7 @@ def table_job(
     """Return the keys of a job in the folder `root`, and lines that describe the choices."""
     require_package("sklearn", "training on a table", "tables")
     test = held_out.test_data(DataSource.of(path))
-    names = [label, *ignored, held_out.column]
-    encoding, detected = choose_encoding([path, *filter(None, [test])], schema.encoding, names)
+    encoding, detected = choose_encoding([path, *filter(None, [test])], schema.encoding)
     path = DataSource.of(path).read_as(encoding, skips_sums=True)
     test = test and test.read_as(encoding, skips_sums=True)
     choose = partial(_choose_columns, label=label, ignored=ignored, split_column=held_out.column)
@@ -101,8 +100,7 @@ def forecast_job(
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the settings of a forecasting job, and lines that explain them to the user."""
     require_package("sklearn", "training on a table", "tables")
-    names = [label, *ignored, options.time, *options.series, *options.known]
-    encoding, detected = choose_encoding([path], schema.encoding, names)
+    encoding, detected = choose_encoding([path], schema.encoding)
     path = path.read_as(encoding, skips_sums=True)
     choose = partial(_choose_columns, label=label, ignored=ignored, split_column=options.time)
     with reading(path):

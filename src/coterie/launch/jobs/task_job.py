@@ -143,7 +143,7 @@ def _text_job(
     held_out = HeldOutOptions(file if isinstance(file, str) else "", fraction=settings.fraction)
     test = held_out.test_data(data)
     named = _named_columns(settings)
-    encoding, lines = choose_encoding([data, *filter(None, [test])], settings.encoding, named)
+    encoding, lines = choose_encoding([data, *filter(None, [test])], settings.encoding)
     names = column_names(data.read_as(encoding), [*filter(None, named)])
     with reading(data):
         ignored = find_columns(names, settings.ignored_names)

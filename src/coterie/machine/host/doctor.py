@@ -59,7 +59,7 @@ LOWEST_VERSIONS: Mapping[str, str] = {
     "greenlet": "3.2.3",
     "spake2": "0.9",
     "zeroconf": "0.148",
-    "chardet": "6",
+    "chardet": "7.9",
     "wakepy": "1.0",
 }
 

@@ -12,7 +12,6 @@ from pathlib import Path
 import numpy as np
 
 from coterie.config.table_spec import TableSpec
-from coterie.data.features.table_encoding import known_values
 from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import Data, DataSource, choose_encoding, reading
 from coterie.data.files.table_folder import is_image_folder
@@ -92,15 +91,11 @@ def _mentions(file: DataFile, name: str) -> bool:
         return False
 
 
-def as_run_reads(
-    data: DataSource, spec: object, encoding: str = "", columns: Sequence[str] = ()
-) -> DataSource:
+def as_run_reads(data: DataSource, spec: object, encoding: str = "") -> DataSource:
     """Give new data its encoding, and the rules by which the run has read its own data."""
     table = spec if isinstance(spec, TableSpec) else None
-    known = known_values(table.inputs, table.classes) if table else ()
-    words = [*columns, *(table.column_names if table else ()), *known]
     texts = [file for file in data.files() if file.path.is_file() and _is_text(file)]
-    encoding, notes = choose_encoding(texts, encoding, words, getattr(spec, "encoding", None))
+    encoding, notes = choose_encoding(texts, encoding, getattr(spec, "encoding", None))
     for note in notes:
         print(printable(note), file=sys.stderr)
     return data.read_as(encoding, bool(table and table.skips_sums))

@@ -66,7 +66,7 @@ def preprocess(run: Run, data: str | Path, *, runs: str | Path = DEFAULT_RUNS_FO
         raise JobError(f"{model.name} generates text. Use its tokenizer, or `coterie.generate`.")
     found = DataSource.of(Path(data))
     spec = Source.find(run, runs).spec
-    files = found.path if found.is_image_folder() else as_run_reads(found, spec, "", model.columns)
+    files = found.path if found.is_image_folder() else as_run_reads(found, spec)
     return model.preprocessing.prepare(read_files([files], model)[0])
 
 
