@@ -1,9 +1,7 @@
 """A damaged record is one bad row of `predict`, and IDs keep their types."""
 
-import csv
 import datetime
 import decimal
-import itertools
 import json
 import tempfile
 from dataclasses import replace
@@ -18,7 +16,7 @@ from coterie.data.features.table_encoding import input_specs
 from coterie.data.files import data_file, pieces
 from coterie.data.files.data_file import DataFile
 from coterie.data.samples.arrays import TensorSpec
-from coterie.data.tables import arrow_csv, csv_reader, csv_table
+from coterie.data.tables import arrow_csv, csv_table
 from coterie.errors import JobError
 from coterie.serving.batch.ids import IdColumn
 from coterie.serving.batch.messages import ModelInfo, Part
@@ -302,20 +300,3 @@ def test_a_bad_number_between_semicolons_costs_one_row(read, top, mark, capsys):
     Path("a.csv").write_text(f"{top}id;size\n1;1.250\n2;oops\n3;2,25\n")
     with pytest.raises(JobError, match="oops"):  # Alone, the first row would be misread.
         read("a.csv", model=model)
-
-
-def outcomes(reader, num_lines):
-    while reader.line_num < num_lines:
-        try:
-            yield next(reader), reader.line_num
-        except csv.Error:
-            yield None, reader.line_num
-
-
-@pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_long_records_are_read_as_by_the_csv_module(monkeypatch, end):
-    monkeypatch.setattr(csv_reader, "LONG_CHARS", 2)
-    for signs in itertools.product(["a", '"', ",", end, f',"ab{end}'], repeat=5):
-        lines = "".join(signs).splitlines(keepends=True)
-        found = outcomes(csv_reader.StrictReader(lines, ","), len(lines))
-        assert [*found] == [*outcomes(csv.reader(lines, strict=True), len(lines))]

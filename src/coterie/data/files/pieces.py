@@ -23,7 +23,6 @@ from coterie.data.files.broken_records import intact_csv, intact_json, is_json, 
 from coterie.data.files.data_file import CHUNK_BYTES, EXCEL, PARQUET, TOO_LONG, DataFile, reading
 from coterie.data.files.size_limits import MAX_RECORD_BYTES, record_too_long
 from coterie.data.tables import csv_table
-from coterie.data.tables.csv_reader import StrictReader
 from coterie.data.tables.excel import check_calculated
 from coterie.data.tables.sum_rows import NUM_LAST_ROWS, NUM_PROBED_ROWS, may_end_in_sum
 from coterie.errors import JobError
@@ -319,7 +318,7 @@ def _split_records(lines: Iterator[str], separator: str) -> Iterator[tuple[str, 
             num_chars += len(line)
             yield line
 
-    reader = StrictReader(remembered(), separator)
+    reader = csv.reader(remembered(), delimiter=separator, strict=True)
     while True:
         try:
             if (cells := next(reader, None)) is None:
@@ -330,7 +329,7 @@ def _split_records(lines: Iterator[str], separator: str) -> Iterator[tuple[str, 
             cells = next(csv.reader(seen, delimiter=separator))
             if not "".join(cells).strip():  # A lone quote is not a blank row.
                 cells = seen[:1]
-            reader = StrictReader(remembered(), separator)
+            reader = csv.reader(remembered(), delimiter=separator, strict=True)
         yield "".join(seen), cells
         seen.clear()
         num_chars = 0

@@ -25,12 +25,12 @@ from coterie.data.tables.cell_numbers import is_missing as is_missing
 from coterie.data.tables.cell_numbers import is_number as is_number
 from coterie.data.tables.cell_numbers import readings as readings
 from coterie.data.tables.column import Column, ColumnRows, Numbers
-from coterie.data.tables.csv_reader import LONG_CHARS, StrictReader
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
 SEPARATORS = "\t;|,"  # the comma comes last, because it also occurs inside numbers
 MAX_CELL_CHARS = 1 << 30  # Python's default limit is too low for long texts
+MAX_NAME_CHARS = 100_000
 NUM_PREVIEW_RECORDS = 200
 MAX_PREVIEW_CHARS = 2_000_000
 
@@ -112,7 +112,9 @@ class CsvText:
     def records(self) -> Iterator[Record]:
         """Yield all records, and raise `JobError` for a quote that is not closed properly."""
         is_padded = self.is_padded()
-        reader = StrictReader(self.lines, self.separator, is_padded)
+        reader = csv.reader(
+            self.lines, delimiter=self.separator, skipinitialspace=is_padded, strict=True
+        )
         while (start := reader.line_num) < len(self.lines):
             try:
                 cells = next(reader)
@@ -120,7 +122,6 @@ class CsvText:
                 cells = self._split_loosely(start, reader.line_num, is_padded)
             last_line = reader.line_num - 1 + self.first_line
             yield Record(start + self.first_line, last_line, tuple(cells))
-        next(reader, None)  # This ends its generator, whose reference cycle would keep the lines.
 
     def joined_rows(self, records: Sequence[Record]) -> list[Record]:
         """Return the records that may be several rows between two stray quotes."""
@@ -634,7 +635,7 @@ def _usual(widths: Iterable[int]) -> int:
 
 
 def _normalize(name: str) -> str:
-    if len(name) > LONG_CHARS:  # The search for a header also meets long texts.
+    if len(name) > MAX_NAME_CHARS:  # The search for a header also meets long texts.
         return name
     visible = name.replace("\ufeff", "").replace("\u200b", "")
     return unicodedata.normalize("NFKC", " ".join(visible.split()).casefold())
