@@ -102,7 +102,7 @@ def test_the_page_renders_markdown_but_no_html(folder, page, monkeypatch):
 @pytest.mark.slow
 def test_only_an_allowed_page_makes_the_model_generate(folder, page):
     with serving(SumModel()) as (other, _), serving(open_model(folder)) as (port, server):
-        app, url = server.config.app, f"http://127.0.0.1:{port}{CHAT}"
+        app, url = server._app, f"http://127.0.0.1:{port}{CHAT}"
         page.goto(f"http://127.0.0.1:{other}/healthz")
         assert page.evaluate(FETCH, [url, "cors"]) == "blocked"
         page.evaluate(FETCH, [url, "no-cors"])  # The browser sends this one without asking.

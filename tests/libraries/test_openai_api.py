@@ -232,12 +232,7 @@ def wait_until(is_true):
         time.sleep(0.005)
 
 
-@pytest.mark.parametrize("is_known_uvicorn", [True, False])
-def test_overload_is_refused_and_a_disconnect_stops_generation(
-    folder, monkeypatch, is_known_uvicorn
-):
-    if not is_known_uvicorn:
-        monkeypatch.setattr("coterie.serving.http.connections.CYCLE_FIELDS", {"renamed"})
+def test_overload_is_refused_and_a_disconnect_stops_generation(folder, monkeypatch):
     monkeypatch.setattr("coterie.serving.http.server.HAND_OVER_S", 0)
     may_go_on = threading.Event()
     monkeypatch.setattr(sampling, "sample", lambda *_: may_go_on.wait(60) and 1)

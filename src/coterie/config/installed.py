@@ -41,7 +41,6 @@ EXTRAS: dict[str, tuple[str, str]] = {
     "google.protobuf": ("protobuf", "grpc"),
     "grpc": ("grpcio", "grpc"),
     "gymnasium": ("gymnasium", "rl"),
-    "httptools": ("httptools", "serve"),
     "huggingface_hub": ("huggingface-hub", "hub"),
     "jsonschema": ("jsonschema", "llm"),
     "keras": ("keras", "libraries"),
@@ -64,6 +63,7 @@ EXTRAS: dict[str, tuple[str, str]] = {
     "transformers": ("transformers", "llm"),
     "trl": ("trl", "libraries"),
     "uvicorn": ("uvicorn", "serve"),
+    "zttp": ("zttp", "serve"),
     **{name: (name, "track") for name in TRACKERS},
 }
 INDEPENDENT_EXTRAS = ("libraries", "tasks", "track")  # Each of their packages works alone.

@@ -39,7 +39,7 @@ def post(port, body=BODY):
 def test_requests_of_clients_that_have_left_are_not_computed(caplog):
     model = Waiting()
     with serving(model) as (port, server):
-        figures, first = server.config.app.figures, post(port)
+        figures, first = server._app.figures, post(port)
         assert model.has_begun.wait(60)
         leaving, staying = [post(port) for _ in range(3)], post(port)
         wait_until(lambda: figures.num_waiting_rows == 5)
@@ -61,12 +61,12 @@ def test_an_offer_to_upgrade_is_declined_and_the_body_is_kept():
         assert client.getresponse().status == 200
 
 
-def test_invalid_http_is_refused_in_json():
+def test_invalid_http_is_refused():
     with serving(SumModel()) as (port, _), socket.create_connection(("127.0.0.1", port)) as sock:
         sock.sendall(b"POST / HTTP/1.1\r\ncontent-length: many\r\n\r\n")
         response = http.client.HTTPResponse(sock)
         response.begin()
-        assert (response.status, [*json.load(response)]) == (400, ["error"])
+        assert response.status == 400
 
 
 @pytest.mark.parametrize("error", [None, StopIteration(), SystemExit(1), ValueError("\ud800")])

@@ -13,7 +13,7 @@ from coterie.errors import JobError
 from coterie.serving.http.access import Access
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.body import BodyReader
-from coterie.serving.http.response import CLIENT_LEFT, WATCH
+from coterie.serving.http.response import CLIENT_LEFT, STOP_WATCHING
 from coterie.serving.replicas.front import FrontApp
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.replica import respond
@@ -175,7 +175,7 @@ def test_the_front_is_not_live_while_all_of_its_replicas_hang():
 def test_a_request_whose_client_leaves_is_dropped_without_an_error():
     async def play(front):
         async def watched(scope, receive, send):
-            await front({**scope, WATCH: lambda is_watching: None}, receive, sent.append)
+            await front({**scope, STOP_WATCHING: lambda: None}, receive, sent.append)
 
         sent, figures = [], replicas.app.figures
         asking = asyncio.create_task(ask(watched, "POST", INFER, REQUEST))

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from coterie.serving.loading.open import OpenedModel
     from coterie.serving.loading.source import Source
 
-PACKAGES = ("httptools", "orjson", "prometheus_client", "uvicorn")
+PACKAGES = ("orjson", "prometheus_client", "uvicorn", "zttp")
 GRPC_PACKAGES = ("grpc", "google.protobuf")
 
 

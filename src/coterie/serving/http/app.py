@@ -158,7 +158,7 @@ class ServingApp:
         if scope["type"] != "http":
             await self._live(receive, send)
             return
-        scope, send = self.access.origins.sharing(scope, send)
+        send = self.access.origins.sharing(scope, send)
         await send_with_events(self._respond, scope, self.figures, receive, send)
 
     async def _respond(self, scope: Message, receive: Receive) -> Response:

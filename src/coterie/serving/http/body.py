@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import tempfile
 import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from coterie.serving.http.response import ClientLeft, EarlyRefusal, Receive, Refusal
+from coterie.serving.http.response import ClientLeft, EarlyRefusal, Message, Receive, Refusal
 
 Body = bytes | bytearray
 
+# Longer than proxies keep idle connections (60 s), so that they never use one that is closed.
+MAX_SILENCE_S = 65
 MAX_UNSTATED_BYTES = 1 << 20  # A body without a Content-Length is spooled to disk above this.
 COMPRESSIONS = (b"gzip", b"deflate")
 ANY_HEADER = 32 + zlib.MAX_WBITS  # lets zlib detect a gzip or zlib header
@@ -28,15 +31,13 @@ class BodyReader:
         """Read and decompress a body, which the caller has to `release`.
 
         Raises:
-            Refusal: As soon as the body is known to be too large.
+            Refusal: As soon as the body is known to be too large, or if its client stalls.
             ClientLeft: If the client disconnects before the body is complete.
         """
         length = headers.get(b"content-length", b"")
         if length.isdigit():
             self.check_size(int(length))
-        message = await receive()
-        if message["type"] == "http.disconnect":
-            raise ClientLeft
+        message = await _next_chunk(receive)
         body: Body = message.get("body", b"")
         if message.get("more_body", False):
             body = await self._read_rest(body, receive, has_length=length.isdigit())
@@ -87,9 +88,7 @@ class BodyReader:
                     return
                 if self.held_bytes > self.max_held_bytes:
                     raise self._too_much_held(EarlyRefusal)
-                message = await receive()
-                if message["type"] == "http.disconnect":
-                    raise ClientLeft
+                message = await _next_chunk(receive)
                 chunk, is_whole = message.get("body", b""), not message.get("more_body", False)
         finally:
             self.held_bytes -= num_bytes
@@ -128,3 +127,17 @@ class BodyReader:
             f"The body{detail} exceeds the limit of {self.max_bytes:,} bytes. Send fewer samples "
             "at a time, or start the server with a larger --max-body-mb.",
         )
+
+
+async def _next_chunk(receive: Receive) -> Message:
+    """Wait for more of a body. Without a timeout, a stalled upload would hold its bytes forever."""
+    try:
+        async with asyncio.timeout(MAX_SILENCE_S):
+            message = await receive()
+    except TimeoutError:
+        raise EarlyRefusal(
+            408, f"No part of the body has arrived for {MAX_SILENCE_S} s. Send the request again."
+        ) from None
+    if message["type"] == "http.disconnect":
+        raise ClientLeft
+    return message

@@ -17,7 +17,6 @@ from coterie.serving.http.response import (
     GENERATION_PATHS,
     MESSAGES_PATH,
     RESPONSES_PATH,
-    WRITE_AT_ONCE,
     Message,
     Receive,
     Response,
@@ -71,7 +70,7 @@ async def send_with_events(
         await send_or_refuse(respond(scope, receive), scope, figures, receive, send)
         return
     stream = _EventStream(send, scope["path"].rstrip("/"))
-    scope = {**scope, EMIT: stream.emit, WRITE_AT_ONCE: None}
+    scope = {**scope, EMIT: stream.emit}
     try:
         await send_or_refuse(respond(scope, receive), scope, figures, receive, stream.send)
     finally:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from coterie.errors import JobError
-from coterie.serving.http.response import WRITE_AT_ONCE, Message, Refusal, Response, Send
+from coterie.serving.http.response import Message, Refusal, Response, Send
 
 ANY = "*"
 PREFLIGHT_S = 600
@@ -66,11 +66,11 @@ class Origins:
         ]
         return Response(b"", b"text/plain", granted)
 
-    def sharing(self, scope: Message, send: Send) -> tuple[Message, Send]:
-        """Return a request's scope and `send`, which let an allowed page read any response."""
+    def sharing(self, scope: Message, send: Send) -> Send:
+        """Return a `send` that lets an allowed page read any response."""
         origin = dict(scope["headers"]).get(b"origin") if self.allowed else None
         if origin is None or not self._allows(origin):
-            return scope, send
+            return send
         added = [
             (b"access-control-allow-origin", origin),
             (b"access-control-expose-headers", b"*"),
@@ -82,7 +82,7 @@ class Origins:
                 message = {**message, "headers": [*message["headers"], *added]}
             await send(message)
 
-        return {**scope, WRITE_AT_ONCE: None}, send_shared
+        return send_shared
 
     def _allows(self, origin: bytes) -> bool:
         return self.allows_any or origin.lower() in self.allowed

@@ -20,8 +20,8 @@ Send = Callable[[Message], Awaitable[None]]
 
 JSON = b"application/json"
 OCTETS = b"application/octet-stream"
-WRITE_AT_ONCE = "coterie.write_at_once"  # ASGI scope keys that only Coterie's own connections set.
-WATCH = "coterie.watch"  # sets whether to cancel the task if the client disconnects
+# The scope has this function if the server cancels the task of a client that disconnects.
+STOP_WATCHING = "coterie.stop_watching"
 CLIENT_LEFT = "the client has left"  # the message of that cancellation
 MAX_UNREAD_BYTES = 1 << 27  # the most that is discarded after an early error
 MAX_UNREAD_S = 5.0
@@ -170,8 +170,6 @@ async def send_or_refuse(
     send: Send,
 ) -> None:
     """Await a response and send it, or send the error that occurred instead."""
-    watch = scope.get(WATCH, _ignore)
-    watch(True)
     is_early = False
     try:
         response = await awaited
@@ -179,7 +177,7 @@ async def send_or_refuse(
         return
     except asyncio.CancelledError as cancelled:
         # A pipeline's application runs within the front's task, which handles the cancellation.
-        if WATCH not in scope or CLIENT_LEFT not in cancelled.args:
+        if STOP_WATCHING not in scope or CLIENT_LEFT not in cancelled.args:
             raise
         return
     except Refusal as refusal:
@@ -192,13 +190,10 @@ async def send_or_refuse(
         response = error_response(failure, scope["path"])
         figures.num_by_status[500] += 1
     finally:
-        watch(False)
-    write_at_once = scope.get(WRITE_AT_ONCE)
+        # Other servers, such as Ray Serve, cancel abandoned requests themselves.
+        if stop_watching := scope.get(STOP_WATCHING):
+            stop_watching()
     if is_early:
         await send_early_response(response, receive, send)
-    elif write_at_once is None or not write_at_once(scope, response):
+    else:
         await send_response(response, send)
-
-
-def _ignore(is_watching: bool) -> None:
-    """Do nothing, because servers such as Ray Serve cancel abandoned requests themselves."""
