@@ -117,7 +117,7 @@ def ssh_network(folder, *names):
         set_users(desk)
         desk.shell(f"ssh-keygen -q -t ed25519 -N '' -f {keys}/id_ed25519")
         present = _closure("torch") | {"pip"}
-        offered = _closure("coterie") | {"orjson", "prometheus-client"}
+        offered = _closure("coterie") | {"orjson", "prometheus-client", "python-multipart"}
         _pack(offered - present - {"coterie"}, folder / "wheels")
         for host in hosts:
             _set_up(host, present, keys, folder / "wheels")

@@ -57,6 +57,7 @@ EXTRAS: dict[str, tuple[str, str]] = {
     "orjson": ("orjson", "serve"),
     "prometheus_client": ("prometheus-client", "serve"),
     "pyarrow": ("pyarrow", "parquet"),
+    "python_multipart": ("python-multipart", "serve"),
     "ray": ("ray", "ray"),
     "sklearn": ("scikit-learn", "demo"),
     "starlette": ("starlette", "dashboard"),
@@ -70,7 +71,7 @@ INDEPENDENT_EXTRAS = ("libraries", "tasks", "track")  # Each of their packages w
 NEED_PYTHON_3_14 = ("dp_accounting", "keras", "onnxruntime", "ray")  # as in pyproject.toml
 # Coterie can be installed without their extra, beside a library that holds them at older versions.
 BOUNDED_PACKAGES = ("peft", "transformers")
-REPLICA_PACKAGES = ("orjson", "prometheus_client")
+REPLICA_PACKAGES = ("orjson", "prometheus_client", "python_multipart")
 HUB_MODEL_EXTRAS = ("transformers", "av", "gguf", "jsonschema", "llguidance", "llvmlite")
 
 

@@ -61,7 +61,7 @@ def test_each_file_arrives_unchanged_and_gets_its_class():
         (part(b"x") + part(b"y"), FORM, 400, "does not end with its boundary"),
         (b"", FORM, 400, "does not end with its boundary"),
         (END, FORM, 400, "no files"),
-        (b"--edge\r\nx\r\n" + END, FORM, 400, "no valid headers"),
+        (b"--edge\r\nx\r\n" + END, FORM, 400, "The form is not valid"),
         (part(b"x") + END, b"multipart/form-data", 400, "no boundary"),
         (part(b"x") * (MAX_FILES + 1) + END, FORM, 413, "more than 1024 files"),
     ],

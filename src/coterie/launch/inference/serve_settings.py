@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from coterie.serving.loading.open import OpenedModel
     from coterie.serving.loading.source import Source
 
-PACKAGES = ("orjson", "prometheus_client", "uvicorn", "zttp")
+PACKAGES = ("orjson", "prometheus_client", "python_multipart", "uvicorn", "zttp")
 GRPC_PACKAGES = ("grpc", "google.protobuf")
 
 

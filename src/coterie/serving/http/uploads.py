@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
-from email.message import Message
-from email.parser import HeaderParser
 
 import orjson
 
@@ -19,8 +16,6 @@ from coterie.serving.outputs.class_predictions import describe_outputs
 from coterie.serving.rows import batch_axes, rows_first
 
 MAX_FILES = 1024
-MAX_HEADER_BYTES = 8192  # of one file
-LINE_END = b"\r\n"
 HOW_TO_SEND = "Send each image as a file, as with curl -F image=@photo.jpg."
 
 
@@ -55,7 +50,51 @@ def read_upload(content_type: bytes, body: bytes, model: ServedModel) -> Upload:
 
 def read_form(content_type: bytes, body: bytes) -> list[tuple[str, str | None, bytes]]:
     """Return the field, the file name and the content of each part."""
-    return [*map(_read_part, _split_parts(content_type, body))]
+    # Most servers never get a form, and the import would delay their start.
+    from python_multipart.exceptions import FormParserError
+    from python_multipart.multipart import Field, File, FormParser, parse_options_header
+
+    parts: list[tuple[str, str | None, bytes]] = []
+    is_complete = False
+
+    def add_part(field: bytes | None, file_name: str | None, content: bytes) -> None:
+        if len(parts) == MAX_FILES:
+            raise Refusal(413, f"The form has more than {MAX_FILES} files. Send fewer at a time.")
+        parts.append((_as_text(field), file_name, content))
+
+    def on_field(field: Field) -> None:
+        add_part(field.field_name, None, field.value or b"")
+
+    def on_file(file: File) -> None:
+        file.file_object.seek(0)
+        add_part(file.field_name, _as_text(file.file_name), file.file_object.read())
+
+    def on_end() -> None:
+        nonlocal is_complete
+        is_complete = True
+
+    _, options = parse_options_header(content_type)
+    if not (boundary := options.get(b"boundary")):
+        raise Refusal(400, "The Content-Type has no boundary. Let your client set that header.")
+    try:
+        parser = FormParser(
+            "multipart/form-data",
+            on_field,
+            on_file,
+            on_end,
+            boundary,
+            config={"MAX_MEMORY_FILE_SIZE": len(body)},  # Uploads are never written to disk.
+        )
+        parser.write(bytes(body))
+    except FormParserError as error:
+        raise Refusal(400, f"The form is not valid ({error!s:.200}). {HOW_TO_SEND}") from None
+    if not is_complete:  # The parser would accept a form whose last file is cut off.
+        raise Refusal(400, f"The form does not end with its boundary. {HOW_TO_SEND}")
+    return parts
+
+
+def _as_text(name: bytes | None) -> str:
+    return (name or b"").decode(errors="replace")
 
 
 def write_upload_predictions(upload: Upload, outputs: Arrays, model: ServedModel) -> bytes:
@@ -72,27 +111,3 @@ def write_upload_predictions(upload: Upload, outputs: Arrays, model: ServedModel
     found = describe_outputs(by_row, model.class_names, getattr(model, "logits", frozenset()))
     named = [{"file": name, **each} for name, each in zip(upload.names, found, strict=True)]
     return orjson.dumps({"predictions": named, **sample_warnings(outputs)})
-
-
-def _split_parts(content_type: bytes, body: bytes) -> list[bytes]:
-    """Return what lies between the boundaries (RFC 2046, section 5.1.1)."""
-    header = Message()
-    header["content-type"] = content_type.decode("latin-1")
-    if not (boundary := header.get_boundary()):
-        raise Refusal(400, "The Content-Type has no boundary. Let your client set that header.")
-    delimiter = LINE_END + b"--" + boundary.encode("latin-1", errors="replace")
-    _, *parts = (LINE_END + body).split(delimiter, MAX_FILES + 2)
-    if len(parts) > MAX_FILES + 1:
-        raise Refusal(413, f"The form has more than {MAX_FILES} files. Send fewer at a time.")
-    if not parts or not parts[-1].startswith(b"--"):
-        raise Refusal(400, f"The form does not end with its boundary. {HOW_TO_SEND}")
-    return parts[:-1]
-
-
-def _read_part(part: bytes) -> tuple[str, str | None, bytes]:
-    end = part.find(2 * LINE_END, 0, MAX_HEADER_BYTES)
-    if end < 0 or not re.match(rb"[ \t]*\r\n", part):
-        raise Refusal(400, f"A part of the form has no valid headers. {HOW_TO_SEND}")
-    headers = HeaderParser().parsestr(part[:end].lstrip().decode(errors="replace"))
-    field = str(headers.get_param("name", "", "content-disposition"))
-    return field, headers.get_filename(), part[end + 2 * len(LINE_END) :]
