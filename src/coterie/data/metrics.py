@@ -45,11 +45,22 @@ def auroc(outputs_SK: NDArray[Any], labels_S: NDArray[Any]) -> float:
     """Return the area under the ROC curve of two classes, or NaN if only one occurs."""
     # Probabilities would round to 1 for confident predictions, and lose their order.
     margins_S = outputs_SK[:, 1].astype(np.float64) - outputs_SK[:, 0]
-    negatives, positives = (np.sort(margins_S[labels_S == label]) for label in (0, 1))
-    if not (num_pairs := len(negatives) * len(positives)) or np.isnan(margins_S).any():
+    return auroc_of_scores(margins_S[labels_S == 0], margins_S[labels_S == 1])
+
+
+def auroc_of_scores(negatives_N: NDArray[Any], positives_P: NDArray[Any]) -> float:
+    """Return the probability that a positive scores higher than a negative. Ties count half.
+
+    >>> auroc_of_scores(np.array([0.1, 0.2]), np.array([0.2, 0.3]))
+    0.875
+    """
+    num_pairs = len(negatives_N) * len(positives_P)
+    if not num_pairs or np.isnan(negatives_N).any() or np.isnan(positives_P).any():
         return math.nan
-    below = negatives.searchsorted(positives)
-    not_above = negatives.searchsorted(positives, "right")
+    negatives_N = np.sort(negatives_N)
+    positives_P = np.sort(positives_P)  # Sorted keys make the search faster.
+    below = negatives_N.searchsorted(positives_P)
+    not_above = negatives_N.searchsorted(positives_P, "right")
     return float((below + not_above).sum() / (2 * num_pairs))
 
 

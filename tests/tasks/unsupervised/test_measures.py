@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
+from coterie.data.metrics import auroc_of_scores
 from coterie.errors import JobError
 from coterie.tasks.unsupervised.measures import (
     adjusted_mutual_information,
     alignment,
-    auroc,
     linear_probe,
     uniformity,
 )
@@ -25,8 +25,8 @@ def test_auroc_equals_scikit_learns() -> None:
     usual, odd = drawn(9).double(), drawn(12, 40, seed=1).double()
     truth = [0] * len(usual) + [1] * len(odd)
     expected = metrics.roc_auc_score(truth, torch.cat([usual, odd]))
-    assert auroc(usual, odd) == pytest.approx(expected, abs=1e-12)
-    assert auroc(odd, usual) == pytest.approx(1 - expected, abs=1e-12)
+    assert auroc_of_scores(usual.numpy(), odd.numpy()) == pytest.approx(expected, abs=1e-12)
+    assert auroc_of_scores(odd.numpy(), usual.numpy()) == pytest.approx(1 - expected, abs=1e-12)
 
 
 @pytest.mark.parametrize(("num_found", "num_true"), [(4, 3), (1, 3), (3, 1), (1, 1), (60, 5)])

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.config.task_specs import NEGATIVE_LOSS, TEST_LOSS
+from coterie.data.metrics import auroc_of_scores
 from coterie.errors import JobError
 from coterie.machine.compute.torch_device import move_tensor
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
@@ -25,7 +26,6 @@ from coterie.tasks.datasets.samples import (
     built,
 )
 from coterie.tasks.huggingface import in_training_mode
-from coterie.tasks.unsupervised.measures import auroc
 from coterie.types import Batch
 
 ErrorFunction = Callable[[Any, Tensor], Tensor]
@@ -140,7 +140,9 @@ class Autoencoder(DatasetTask):
         scores = {NEGATIVE_LOSS: -loss, TEST_LOSS: loss}
         if self.anomaly_samples is None:
             return scores
-        return {"auroc": auroc(errors_S, self._errors(model, self.anomaly_samples)), **scores}
+        anomaly_errors_S = self._errors(model, self.anomaly_samples)
+        auroc = auroc_of_scores(errors_S.numpy(force=True), anomaly_errors_S.numpy(force=True))
+        return {"auroc": auroc, **scores}
 
     def _errors(self, model: nn.Module, samples: UnlabelledSamples) -> Tensor:
         return torch.cat(

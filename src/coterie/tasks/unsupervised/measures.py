@@ -1,7 +1,6 @@
 """Evaluation metrics for unsupervised learning.
 
-Legend of shape suffixes: S samples, A anomalies, D features, K clusters, C classes, V pairs of
-views.
+Legend of shape suffixes: S samples, D features, K clusters, C classes, V pairs of views.
 """
 
 from __future__ import annotations
@@ -15,21 +14,6 @@ from torch import Tensor
 from coterie.errors import JobError
 
 RIDGE = 1e-2  # relative to the features' variance
-
-
-def auroc(normal_S: Tensor, anomalous_A: Tensor) -> float:
-    """Compute the area under the ROC curve from finite anomaly scores (Mann and Whitney 1947).
-
-    This is the probability that an anomaly scores higher than a normal sample, with ties counting
-    half.
-
-    >>> auroc(torch.tensor([0.1, 0.2]), torch.tensor([0.2, 0.3]))
-    0.875
-    """
-    normal_S = normal_S.sort().values
-    below = torch.searchsorted(normal_S, anomalous_A)
-    not_above = torch.searchsorted(normal_S, anomalous_A, right=True)
-    return (below + not_above).double().mean().item() / (2 * len(normal_S))
 
 
 def adjusted_mutual_information(found_S: Tensor, true_S: Tensor) -> float:
