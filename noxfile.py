@@ -48,6 +48,15 @@ def install_extras(session: nox.Session, extras: str, *packages: str) -> None:
     session.install("--no-build-isolation", *PINS, "-e", f".[{extras}]", *packages)
 
 
+def own_environment(session: nox.Session, name: str, requirements: str) -> Path:
+    """Install packages whose pins conflict with ours into a separate environment, and return it."""
+    folder = Path(session.virtualenv.location, name).resolve()
+    session.run_install("python", "-m", "venv", folder)
+    pip = (folder / "bin/python", "-m", "pip", "install", "--quiet")
+    session.run_install(*pip, "-r", requirements, external=True)
+    return folder
+
+
 def torch_pin() -> str:
     pins = Path("constraints.txt").read_text("utf-8").splitlines()
     return next(pin for pin in pins if pin.startswith("torch=="))
@@ -116,9 +125,13 @@ def clients(session: nox.Session) -> None:
     extend_base(session)
     session.install(
         *(*PINS, "-c", "constraints-clients.txt"),
-        *("-e", ".[llm]", "anthropic", "langchain", "langchain-openai", "lm-eval[api]"),
+        *("-e", ".[llm]", "anthropic", "langchain", "langchain-openai"),
         *("openai-agents", "pydantic-ai-slim[openai]"),
     )
+    if "smoke" not in session.posargs:  # lm-eval has no smoke test.
+        # It needs chardet 6, and Coterie needs version 7.
+        folder = own_environment(session, "lm-eval", "tests/clients/lm_eval.txt")
+        session.env["LM_EVAL_PYTHON"] = str(folder / "bin/python")
     run_tests(session)
 
 
@@ -127,10 +140,7 @@ def applications(session: nox.Session) -> None:
     """Codex, opencode and LiteLLM, in a network namespace without a route out."""
     install_libraries(session)
     # LiteLLM's pins conflict with ours, so the applications have an environment of their own.
-    folder = Path(session.virtualenv.location, "applications").resolve()
-    session.run_install("python", "-m", "venv", folder)
-    pip = (folder / "bin/python", "-m", "pip", "install", "--quiet")
-    session.run_install(*pip, "-r", "tests/clients/litellm.txt", external=True)
+    folder = own_environment(session, "applications", "tests/clients/litellm.txt")
     npm = ("npm", "install", "--prefix", folder, "--no-audit", "--no-fund", "--ignore-scripts")
     session.run_install(*npm, "@openai/codex@0.182.0", "opencode-ai@1.19.6", external=True)
     session.run_install("node", folder / "node_modules/opencode-ai/postinstall.mjs", external=True)

@@ -1,16 +1,21 @@
 """lm-eval scores a local task through the server as plain transformers does."""
 
 import json
+import os
+import subprocess
+from pathlib import Path
 
 import pytest
 import torch
 
 from tests.clients.errands import MODEL, QUESTION
 
-lm_eval = pytest.importorskip("lm_eval", reason="nox -s clients installs it")
-tasks = pytest.importorskip("lm_eval.tasks")
+pytestmark = pytest.mark.skipif(
+    "LM_EVAL_PYTHON" not in os.environ, reason="nox -s clients installs it"
+)
 transformers = pytest.importorskip("transformers")
 
+ERRAND = Path(__file__).with_name("lm_eval_errand.py")
 RECORDS = [
     {"text": "The capital of France is", "choices": [" Paris", " Zürich", " a cheese"], "label": 0},
     {"text": "Two and two make", "choices": [" five.", " four.", " 二十二"], "label": 1},
@@ -30,7 +35,7 @@ TASKS = {
 @pytest.fixture
 def responses(url, tmp_path, monkeypatch):
     """Runs a task from a file, and returns the responses for each record."""
-    monkeypatch.setattr("datasets.config.HF_HUB_OFFLINE", True)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     (data := tmp_path / "records.jsonl").write_text("\n".join(map(json.dumps, RECORDS)))
     common = {
         "dataset_path": "json",
@@ -42,10 +47,11 @@ def responses(url, tmp_path, monkeypatch):
 
     def run(task, model="local-completions", path="completions", **options):
         (tmp_path / "task.yaml").write_text(json.dumps({"task": task, **common, **TASKS[task]}))
-        manager = tasks.TaskManager(include_path=str(tmp_path), include_defaults=False)
-        arguments = {"model": MODEL, "base_url": f"{url}/v1/{path}"}
-        found = lm_eval.simple_evaluate(model, arguments, [task], task_manager=manager, **options)
-        return [sample["filtered_resps"] for sample in found["samples"][task]]
+        model_args = {"model": MODEL, "base_url": f"{url}/v1/{path}"}
+        arguments = {"model": model, "model_args": model_args, "tasks": [task], **options}
+        command = [os.environ["LM_EVAL_PYTHON"], "-P", ERRAND, tmp_path, json.dumps(arguments)]
+        subprocess.run(command, check=True)
+        return json.loads((tmp_path / "responses.json").read_bytes())
 
     return run
 
