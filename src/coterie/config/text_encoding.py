@@ -47,8 +47,8 @@ SUPERSETS = {
     "shift_jis": "cp932",
     "euc_kr": "cp949",
 }
-# The confidence by which the best candidate must lead. `benchmarks.operations.encodings` shows
-# how many files a value refuses and garbles.
+# The confidence by which the best candidate must lead, on the scale of chardet 7.9.
+# `benchmarks.operations.encodings` shows how many files a value refuses and garbles.
 MIN_CONFIDENCE_LEAD = 0.05
 NUM_TOP_LINES = 50
 NUM_SAMPLED_LINES = 5000
