@@ -10,9 +10,10 @@ import torch
 
 from tests.clients.errands import MODEL, QUESTION
 
-pytestmark = pytest.mark.skipif(
-    "LM_EVAL_PYTHON" not in os.environ, reason="nox -s clients installs it"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif("LM_EVAL_PYTHON" not in os.environ, reason="nox -s clients installs it"),
+]
 transformers = pytest.importorskip("transformers")
 
 ERRAND = Path(__file__).with_name("lm_eval_errand.py")
