@@ -1,5 +1,6 @@
 """Sets the limits of this process: its open files, connections, CPU time and memory."""
 
+import math
 import socket
 import sys
 from contextlib import suppress
@@ -32,6 +33,19 @@ def limit_unsent_bytes(connection: socket.socket, num_bytes: int = MAX_UNSENT_BY
     if TCP_NOTSENT_LOWAT is not None:
         with suppress(OSError):
             connection.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, num_bytes)
+
+
+def limit_silence(listener: socket.socket, max_silence_s: float) -> None:
+    """Let the kernel close accepted connections whose clients have vanished or stopped reading.
+
+    Other systems than Linux only find vanished clients, and take their own time for that.
+    """
+    with suppress(OSError):
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if sys.platform == "linux":
+            timeout_ms = int(1000 * max_silence_s)
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, math.ceil(max_silence_s))
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
 
 
 def limit_process(cpu_s: int, memory_bytes: int) -> None:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import math
 import signal
 import socket
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import uvicorn
 
+from coterie.machine.limits.file_limit import limit_silence
 from coterie.runs.folder.liveness import mark_alive
 from coterie.serving.http.application import Application
 from coterie.serving.http.body import MAX_SILENCE_S
@@ -102,7 +101,8 @@ class Server(uvicorn.Server):
         self._grpc: GrpcServer | None = None
 
     async def serve(self, sockets: list[socket.socket] | None = None) -> None:
-        _drop_absent_clients(self._endpoint.sock)
+        # uvicorn only times out connections that are idle after a response.
+        limit_silence(self._endpoint.sock, MAX_SILENCE_S)
         if self._endpoint.grpc:
             from coterie.serving.grpc.server import GrpcServer
 
@@ -135,18 +135,6 @@ class Server(uvicorn.Server):
         if not self.started:  # Nothing was accepted yet, and replicas may load for minutes.
             raise KeyboardInterrupt
         super().handle_exit(sig, frame)
-
-
-def _drop_absent_clients(listener: socket.socket) -> None:
-    """Let the kernel close the connections of clients that have vanished or stopped reading.
-
-    uvicorn only times out connections that are idle after a response. Accepted sockets inherit
-    these options.
-    """
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if sys.platform == "linux":
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, math.ceil(MAX_SILENCE_S))
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * MAX_SILENCE_S))
 
 
 def _configure(app: Any, endpoint: Endpoint, **options: Any) -> uvicorn.Config:
