@@ -25,9 +25,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
-from coterie.engines.processes.local_processes import THROTTLED_FRACTION
 from coterie.machine.limits.resources import granted_cores
-from coterie.machine.limits.throttle import Throttle, make_throttles
+from coterie.machine.limits.throttle import THROTTLED_FRACTION, Throttle, make_throttles
 from coterie.runs.log.event_log import read
 
 SCRIPTS = Path(__file__).resolve().with_name("scripts")

@@ -33,7 +33,7 @@ from coterie.training.learner import LearnerSetup
 from coterie.cli import app
 from coterie.config.job import Job, TaskSpec
 from coterie.machine.host.doctor import examine
-from coterie.engines.processes.local_processes import can_raise_priority
+from coterie.cluster.host.local_agents import can_raise_priority
 from coterie.machine.processes.child_process import AdoptedProcess
 from coterie.engines.simulation.simulation import Simulation
 from coterie.machine.limits.throttle import make_throttles

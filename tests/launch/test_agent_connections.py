@@ -10,6 +10,7 @@ import pytest
 
 from coterie.launch.processes import agent_connections
 from coterie.launch.processes.agent_connections import MAX_LOGGED_REFUSALS, AgentConnections
+from coterie.transport.control.admission import name_is_taken
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import Goodbye, Heartbeat, Hello, Stop, WhoAreYou
 
@@ -74,9 +75,7 @@ def test_agents_are_known_once_they_have_introduced_themselves(door: Door) -> No
 def test_a_second_agent_of_a_name_is_refused(door: Door) -> None:
     door.arrive(b"1", door.hello("a"))
     assert door.arrive(b"2", door.hello("a")) == []
-    assert door.server.sent == [
-        (b"2", "The run already has an agent called a. Choose another --name.")
-    ]
+    assert door.server.sent == [(b"2", name_is_taken("a"))]
     assert door.arrive(b"1", Heartbeat()) == [("a", Heartbeat())]
 
 

@@ -251,10 +251,8 @@ def test_a_refused_job_leaves_no_folder(root, threads, task, keys, message):
         ({"strategy": "diloco(4)"}, refusal("split/strategy")),
         ({"deterministic": True, "strategy": "all-reduce"}, refusal("split/deterministic")),
         ({"agents": 2, "baselines": ["solo"]}, refusal("split/baselines")),
-        ({"agents": 2, "drill": {"kill": "agent-0"}}, refusal("split/drill")),
         ({"agents": {"local": 2, "spares": 1}}, refusal("split/agents.spares")),
         ({"agents": {"local": 2, "use_all": True}}, refusal("split/agents.use_all")),
-        ({"agents": {"remote": 1, "key_minutes": 5}}, refusal("split/agents.key_minutes")),
     ],
 )
 def test_keys_that_a_split_cannot_honour_are_refused(root, keys, message):

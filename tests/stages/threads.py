@@ -34,10 +34,9 @@ class Threads:
         self.network, self.stuck = None, set()
 
     @asynccontextmanager
-    async def open_pool(self, settings, on_change):
+    async def pool_on_host(self, host, settings, on_change):
         self.pool, self.loop = AgentPool(on_change=on_change), asyncio.get_running_loop()
         self.context = StageContext(root=settings.root, offer=settings.full_offer(""))
-        settings.on_listen("127.0.0.1:0", None)
         for name in settings.local_names:
             self.add(name)
         for agent in self.pool.agents.values() if self.network else ():
@@ -86,7 +85,7 @@ def use_threads(monkeypatch, is_patient=True):
     if is_patient:
         monkeypatch.setattr(SplitLoop, "_between_steps", between_steps_patiently)
     monkeypatch.setattr(choose_trainer, "supervise_run", coordinate_here)
-    monkeypatch.setattr(split_coordinator, "open_pool", agents.open_pool)
+    monkeypatch.setattr(split_coordinator, "pool_on_host", agents.pool_on_host)
     monkeypatch.setattr(state, "MESSAGE_VALUES", 3000)  # slices the embeddings
     monkeypatch.setattr(learner, "SNAPSHOT_FRACTION", 0.0)  # leaves steps to replay
     return agents

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 
-from coterie.engines.processes.activity import MIN_CPU_S, cpu_seconds
+from coterie.machine.processes.cpu_activity import MIN_CPU_S, cpu_seconds
 
 IDLE_S = 60.0  # without computing: they hang
 MAX_CPU_S = 240.0  # together: they go on for ever

@@ -984,12 +984,6 @@ _SPLITS = _group(
         "Use an agent that can hold the whole model, without --stages and --bits.",
     ),
     Restriction(
-        "drill",
-        "`drill`",
-        "They do not inject failures.",
-        "Remove it, and kill an agent's process instead.",
-    ),
-    Restriction(
         "agents.spares",
         "`agents.spares`",
         "Any agent that the plan does not need already stands by.",
@@ -1000,9 +994,6 @@ _SPLITS = _group(
         "`agents.use_all`",
         "The number of stages determines how many agents take part.",
         "Set `task.stages` instead.",
-    ),
-    Restriction(
-        "agents.key_minutes", "`agents.key_minutes`", "Their key is valid until the run ends."
     ),
 )
 

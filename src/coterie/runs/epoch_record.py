@@ -190,6 +190,10 @@ class EpochRecord:
         minutes = self.trained.total_s(elapsed_s) / 60
         return {"epochs": self.epochs_done, "steps": self.num_steps, "minutes": minutes}
 
+    def fraction(self, elapsed_s: float) -> float | None:
+        """Return how much of the nearest limit is done, or None if only metrics end the run."""
+        return self._limits.fraction(self._done(elapsed_s))
+
     def reached_limit(self, elapsed_s: float) -> str:
         """Describe the first limit of `until` that is reached, or return "" if there is none."""
         return self._limits.reached(self._done(elapsed_s), self.metrics) or self.patience.reached()

@@ -1,53 +1,46 @@
-"""Starts and restarts local replicas or stages, and lets other machines join them."""
+"""Turns the workers of a run host into a pool of stages or replicas, which respond to calls."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
+import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass, field, replace
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import psutil
-
+from coterie.cluster.host.local_stages import AGENT_COMMAND, AgentStart, LocalStages
+from coterie.cluster.host.ray_workers import RayWorkers
+from coterie.cluster.host.run_host import RunHost
+from coterie.cluster.host.supervisor import WorkerExit
 from coterie.config.data_paths import with_data_below_root
 from coterie.config.job import Job
 from coterie.config.user_code import digests
-from coterie.coordinator.files.backup import BackupProvider
-from coterie.coordinator.files.models import ModelProvider
 from coterie.coordinator.files.offer import RunOffer
-from coterie.errors import CoterieError
-from coterie.machine.compute.memory_limit import limit_environment
-from coterie.machine.limits.throttle import Throttle, core_quotas, make_throttles
-from coterie.runs.log.process_logs import LOG_SUFFIX
-from coterie.stages.admission import ReplicaAdmission
+from coterie.errors import EXIT_REFUSED, CoterieError, JobError
+from coterie.machine.processes.child_process import MAX_RESTARTS, describe_exit
+from coterie.runs.log import events
 from coterie.stages.pool import AgentPool, OnChange, RemoteAgent
-from coterie.stages.processes import (
-    AGENT_COMMAND,
-    AgentStart,
-    ReplicaCommand,
-    ReplicaProcesses,
-    share_machine,
-)
-from coterie.transport.control.admission import Admission
+from coterie.stages.welcomer import Welcomer
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import Welcome
-from coterie.transport.control.port_forwarder import LOOPBACK
+from coterie.transport.control.port_forwarder import LOOPBACK, cancel_all
 from coterie.transport.data.calls import CallServer
 from coterie.transport.fetch.messages import WEIGHT_BLOCKS
 
 # A local process that stays disconnected for this many checks is frozen, and gets restarted.
 NUM_FROZEN_CHECKS = 20
 CHECK_S = 1.0
+# On Windows, the event loop that can watch ZeroMQ's sockets cannot watch processes.
+EXIT_POLL_S = 0.05
 
 
 @dataclass(frozen=True)
 class PoolSettings:
-    """The agents to start on this machine, and the terms on which other machines can join."""
+    """The agents to start, and the terms on which other machines can join."""
 
     local_names: Sequence[str]
     memory_bytes: int | None = None  # for each local agent
@@ -58,76 +51,129 @@ class PoolSettings:
     log_folder: Path | None = None  # for the output of local agents
     needs_all: bool = True  # whether the pool waits for all local agents, or only for the first
     speeds: Sequence[float] | None = None
+    ray: RayWorkers | None = None  # places the agents in place of local processes
     job: Job | None = None  # Joining machines check the code that it names.
     offer: Mapping[str, Any] = field(default_factory=dict)  # further values for all agents
     files: RunOffer = field(default_factory=lambda: RunOffer(""))  # that agents may obtain
-    listen: str | None = None
+    listen: str | None = None  # Without it, only local agents use the port, to fetch files.
     keys: CoordinatorKeys = field(default_factory=CoordinatorKeys.make)
     on_listen: Callable[[str, JoinKey], object] = lambda endpoint, key: None
-    backup: BackupProvider | None = None
 
     def full_offer(self, address: str) -> dict[str, Any]:
         """Return what agents are told when they start or join."""
-        job = self.job and with_data_below_root(self.job)
-        run = job.model_dump(by_alias=True, mode="json") if job else {}
+        run = {}
+        if self.job is not None:
+            run = with_data_below_root(self.job).model_dump(by_alias=True, mode="json")
         fixed = {"kind": "serving", "service": self.service, "address": address}
         return {"run": run, **self.offer, **fixed}
 
 
 @asynccontextmanager
 async def open_pool(settings: PoolSettings, on_change: OnChange) -> AsyncIterator[AgentPool]:
+    """Open the host of a server or a batch job, and yield its pool as `pool_on_host` does."""
+    listen = settings.listen or f"{LOOPBACK}:0"
+    host = RunHost.for_server(listen, settings.keys, settings.local_names)
+    try:
+        if settings.listen is not None:
+            settings.on_listen(host.address.endpoint, settings.keys.join_key)
+        async with pool_on_host(host, settings, on_change) as pool:
+            yield pool
+    finally:
+        await asyncio.to_thread(host.close)  # It waits until the last messages have left.
+
+
+@asynccontextmanager
+async def pool_on_host(
+    host: RunHost, settings: PoolSettings, on_change: OnChange
+) -> AsyncIterator[AgentPool]:
     """Yield a pool once the local agents have connected, or raise JobError if one cannot start.
 
     `on_change` is told about agents that have "joined", have "left" or are "lost". After a crash,
     joined agents wait for a pool with the same keys and port.
     """
-    quotas = zip(settings.local_names, core_quotas(settings.speeds or ()), strict=False)
-    throttles = {name: each for name, each in make_throttles(dict(quotas)).items() if each}
-    members = _Members(settings, throttles, on_change)
-    async with AsyncExitStack() as last, AsyncExitStack() as stack:
-        for throttle in throttles.values():
-            last.callback(throttle.close)
-        stack.push_async_exit(members.close)  # while the port can still forward its goodbye
+    members = _Members(host, settings, on_change)
+    async with AsyncExitStack() as stack:
+        stack.callback(host.end_workers)
+        stack.push_async_exit(members.close)
+
+        # 1. Offer the files, and tell joining machines what they are needed for.
         offer = {**settings.full_offer(members.server.address), "pool_id": members.pool_id}
-        admission = _admit(settings, offer, members.pool, members.server.forwarded_address)
-        last.push_async_callback(asyncio.to_thread, admission.close)
-        key = settings.keys.join_key
-        if settings.listen is not None:
-            settings.on_listen(admission.endpoint, key)
-        start = AgentStart(offer, key, settings.root, admission.local_fetch_endpoint)
-        commands = _commands(settings, start, throttles)
-        processes = ReplicaProcesses(commands, members.on_exit, members.is_open.is_set)
-        running = await stack.enter_async_context(processes.running())
-        await _wait_for_local(settings, members.pool, running)
-        members.is_open.set()
-        stack.callback(members.is_open.clear)
+        files = settings.files
+        host.offer_files(files.models)
+        host.broker.provide(WEIGHT_BLOCKS, members.pool.offered_block)
+        host.control.port_forwarder.forward_to_server(members.server.forwarded_address)
+        code_digests = digests(files.code)
+        welcome = Welcome(job=offer, code_digests=code_digests, source_files=files.shipped_code)
+        welcomer = Welcomer(host.control, welcome, members.pool.agents.__contains__)
+        stack.callback(welcomer.close)
+
+        # 2. Start the host's own agents, and keep them running.
+        host.start_workers(settings.ray or _local_stages(host, settings, offer))
+        supervising = asyncio.create_task(members.supervise())
+        stack.push_async_callback(cancel_all, supervising)
+
+        # 3. Hand over the pool. From now on, no exit of an agent ends it.
+        await _wait_for_local(settings, members.pool, supervising)
+        members.is_open = True
         yield members.pool
+
+
+def _local_stages(host: RunHost, settings: PoolSettings, offer: Mapping[str, Any]) -> LocalStages:
+    key = host.address.own_key
+    return LocalStages(
+        names=settings.local_names,
+        speeds=settings.speeds,
+        log_folder=settings.log_folder,
+        command=settings.command,
+        settings=AgentStart(offer, key, settings.root, host.broker.address, device=settings.device),
+        memory_bytes=settings.memory_bytes,
+    )
 
 
 class _Members:
     """Keeps a pool up to date with the connections and processes of its agents."""
 
-    def __init__(
-        self, settings: PoolSettings, throttles: Mapping[str, Throttle], on_change: OnChange
-    ) -> None:
+    def __init__(self, host: RunHost, settings: PoolSettings, on_change: OnChange) -> None:
+        self._host = host
         self._settings = settings
-        self._throttles = throttles
         self._on_change = on_change
-        admission = Admission(frozenset([settings.keys.join_key.agent_public]))
-        self.pool, self.pool_id = AgentPool(settings.service, on_change), secrets.token_hex(8)
+        self.pool_id = secrets.token_hex(8)
+        self.pool = AgentPool(settings.service, on_change)
+        self.pool.endpoint = host.address.endpoint
         self.server = CallServer(
-            admission, self._on_ready, self._on_gone, settings.keys, self.pool.note_leaving
+            host.admission, self._on_ready, self._on_gone, host.keys, self.pool.note_leaving
         )
         self.pool.send_goodbye = self.server.dismiss
-        self.is_open = asyncio.Event()
+        self.is_open = False
         self._checks: dict[str, asyncio.TimerHandle] = {}  # of disconnected local agents
 
-    def on_exit(self, name: str, reason: str) -> None:
-        self.server.forget(name)
-        self._stop_checking(name)
-        self._on_change(name, "lost", reason)
+    async def supervise(self) -> None:
+        """Report the exits of the host's agents. Raise JobError if the pool cannot open."""
+        while True:
+            for ended in self._host.poll(time.monotonic()):
+                if self._settings.ray is None:
+                    self._on_local_exit(ended)
+                else:  # It is lost only with its connection, which can outlive Ray on its node.
+                    self._settings.ray.log(events.Placed(text=f"{ended.name} {ended.reason}"))
+            await asyncio.sleep(EXIT_POLL_S)
+
+    def _on_local_exit(self, ended: WorkerExit) -> None:
+        assert ended.exit_code is not None
+        how = describe_exit(ended.exit_code)
+        is_hopeless = ended.exit_code == EXIT_REFUSED or ended.num_starts > MAX_RESTARTS
+        if is_hopeless and not self.is_open:
+            raise JobError(
+                f"{ended.name} {how} before it could open the model. See {ended.log} for the "
+                "reason."
+            )
+        self.server.forget(ended.name)
+        self._stop_checking(ended.name)
+        when = f"in {ended.pause_s:g} s" if ended.pause_s else "now"
+        self._on_change(ended.name, "lost", f"{how}; restarting it {when}")
 
     async def close(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        """Say goodbye to the agents, unless this process has crashed and may be restarted."""
+        self.is_open = False
         has_crashed = isinstance(error, Exception) and not isinstance(error, CoterieError)
         await self.pool.close()
         await self.server.close(ends_callees=not has_crashed)
@@ -140,86 +186,41 @@ class _Members:
             self.server.ask_to_rejoin(name)
             return
         self._stop_checking(name)
-        child = _child(process.partition(" ")[0]) if name in self._settings.local_names else None
-        pid = child.pid if child else 0
-        if pid and name in self._throttles:
-            self._throttles[name].apply(pid)
+        pid = 0
+        workers = self._host.workers
+        # The host admits no other process under the name of a local one.
+        if isinstance(workers, LocalStages) and name in workers.processes:
+            pid = workers.processes[name].popen.pid
+            workers.apply_throttle(name)
         send = partial(self.server.call, name)
         self.pool.add(RemoteAgent(name, send, bool(pid), pid=pid, process=process))
         self._on_change(name, "joined", "")
 
     def _on_gone(self, name: str) -> None:
-        if (agent := self.pool.agents.get(name)) is None:
+        agent = self.pool.agents.get(name)
+        if agent is None:
             return
         self.pool.remove(name)
-        if agent.is_local:
-            self._check_frozen(agent, NUM_FROZEN_CHECKS)
-        elif self.is_open.is_set():
+        if agent.is_local:  # Its exit is reported with the reason.
+            self._check_frozen(name, NUM_FROZEN_CHECKS)
+        elif self.is_open:
             self._on_change(name, "lost", "its connection has closed or is silent")
 
-    def _check_frozen(self, agent: RemoteAgent, num_left: int) -> None:
+    def _check_frozen(self, name: str, num_left: int) -> None:
         """Count checks instead of seconds, so that a pause of this process kills no agent."""
         if num_left:
             later = asyncio.get_running_loop().call_later
-            self._checks[agent.name] = later(CHECK_S, self._check_frozen, agent, num_left - 1)
-        elif child := _child(str(agent.pid)):
-            with suppress(psutil.NoSuchProcess):
-                child.kill()
+            self._checks[name] = later(CHECK_S, self._check_frozen, name, num_left - 1)
+        else:
+            self._host.kill(name)
 
     def _stop_checking(self, name: str) -> None:
         if check := self._checks.pop(name, None):
             check.cancel()
 
 
-def _child(pid: str) -> psutil.Process | None:
-    """Return the process with this ID, or None if this process did not start it."""
-    # `Process.children` finds no process under qemu.
-    with suppress(ValueError, OverflowError, psutil.Error):
-        if (child := psutil.Process(int(pid))).ppid() == os.getpid():
-            return child
-    return None
-
-
-def _commands(
-    settings: PoolSettings, start: AgentStart, throttles: Mapping[str, Throttle]
-) -> dict[str, ReplicaCommand]:
-    environment = limit_environment(settings.memory_bytes)
-    if throttles:  # Threads that wait for each other would use up the quota.
-        environment["OMP_NUM_THREADS"] = "1"
-    commands = {}
-    for name in settings.local_names:
-        duty = throttles[name].duty.fraction if name in throttles else 1.0
-        commands[name] = ReplicaCommand(
-            [*settings.command, name],
-            replace(start, duty=duty, device=settings.device).for_child(),
-            environment,
-            settings.log_folder and settings.log_folder / f"{name}{LOG_SUFFIX}",
-        )
-    return share_machine(commands, settings.device)
-
-
-def _admit(
-    settings: PoolSettings, offer: dict[str, Any], pool: AgentPool, call_address: str
-) -> ReplicaAdmission:
-    """Open the pool's port. Without `listen`, only local agents use it, to fetch files."""
-    files = settings.files
-    welcome = Welcome(job=offer, code_digests=digests(files.code), source_files=files.shipped_code)
-
-    def is_taken(name: str) -> bool:
-        return name in settings.local_names or name in pool.agents
-
-    listen = settings.listen or f"{LOOPBACK}:0"
-    admission = ReplicaAdmission(listen, settings.keys, welcome, call_address, is_taken)
-    pool.endpoint = admission.endpoint
-    admission.broker.provide(WEIGHT_BLOCKS, pool.offered_block)
-    ModelProvider(admission.broker, files.models)
-    if settings.backup is not None:
-        settings.backup.serve(admission.broker)
-    return admission
-
-
 async def _wait_for_local(
-    settings: PoolSettings, pool: AgentPool, running: asyncio.Future[Any]
+    settings: PoolSettings, pool: AgentPool, supervising: asyncio.Task[None]
 ) -> None:
     names = set(settings.local_names)
     num_needed = len(names) if settings.needs_all else min(1, len(names))
@@ -227,8 +228,8 @@ async def _wait_for_local(
         pool.changed.clear()
         changed = asyncio.create_task(pool.changed.wait())
         try:
-            await asyncio.wait([changed, running], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([changed, supervising], return_when=asyncio.FIRST_COMPLETED)
         finally:
             changed.cancel()
-        if running.done():
-            running.result()
+        if supervising.done():
+            supervising.result()

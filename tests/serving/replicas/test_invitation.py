@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 
+from coterie.cluster.host.run_host import RunHost
 from coterie.config.job import parse_job
 from coterie.errors import JobError, JoinError
 from coterie.serving.loading.source import Source
 from coterie.serving.replicas.invitation import Invitation
-from coterie.stages.admission import ReplicaAdmission
 from coterie.stages.open_pool import PoolSettings
+from coterie.stages.welcomer import Welcomer
 from coterie.tasks.building.allowed_calls import check_calls
 from coterie.transport.control.channel import check_join_key
 from coterie.transport.control.keys import CoordinatorKeys
@@ -19,13 +20,17 @@ from coterie.transport.control.messages import Welcome
 from tests.support.joined_servers import TIMEOUT_S, join
 
 
+@contextmanager
+def welcoming(is_taken):
+    host = RunHost.for_server("127.0.0.1:0", CoordinatorKeys.make(), ())
+    with closing(host), closing(Welcomer(host.control, Welcome(job={"kind": "serving"}), is_taken)):
+        yield host.address.endpoint, host.keys.join_key
+
+
 @pytest.fixture
 def admission():
-    keys = CoordinatorKeys.make()
-    welcome, address = Welcome(job={"kind": "serving"}), "127.0.0.1:1#" + "0" * 40
-    opened = ReplicaAdmission("127.0.0.1:0", keys, welcome, address, {"pi"}.__contains__)
-    yield opened.endpoint, keys.join_key
-    opened.close()
+    with welcoming({"pi"}.__contains__) as opened:
+        yield opened
 
 
 def test_the_holder_of_the_key_is_told_what_to_answer(admission):
@@ -34,21 +39,15 @@ def test_the_holder_of_the_key_is_told_what_to_answer(admission):
 
 
 def test_a_name_is_given_once(admission, monkeypatch):
-    monkeypatch.setattr("coterie.stages.admission.NAME_WAIT_S", 0)
-    with pytest.raises(
-        JoinError, match=r"An agent named pi has already joined. Choose another --name"
-    ):
+    monkeypatch.setattr("coterie.stages.welcomer.NAME_WAIT_S", 0)
+    with pytest.raises(JoinError, match=r"already an agent named pi"):
         join(*admission, "pi")
 
 
 def test_a_name_is_free_once_its_earlier_connection_is_found_dead():
-    keys, is_taken = CoordinatorKeys.make(), [False, True]
-    welcome = Welcome(job={"kind": "serving"})
-    opened = ReplicaAdmission(
-        "127.0.0.1:0", keys, welcome, "", lambda _: is_taken and is_taken.pop()
-    )
-    with closing(opened):
-        assert join(opened.endpoint, keys.join_key, "pi") == welcome
+    is_taken = [False, True]
+    with welcoming(lambda _: is_taken and is_taken.pop()) as opened:
+        assert join(*opened, "pi").job == {"kind": "serving"}
 
 
 def test_another_key_is_refused(admission):

@@ -335,7 +335,7 @@ def hello(name: str, **fields: object) -> list[bytes]:
             "uses Coterie .*, but the agent has 99.1. Install",
         ),
         (hello("hub", version=coterie.__version__), "is reserved"),
-        (hello("agent-0", version=coterie.__version__), "already has an agent named"),
+        (hello("agent-0", version=coterie.__version__), "already an agent named"),
         (hello("lab/../../box", version=coterie.__version__), "not a valid agent name"),
         (hello("", version=coterie.__version__), "not a valid agent name"),
     ],

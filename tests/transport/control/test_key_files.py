@@ -2,8 +2,8 @@ import shutil
 
 import pytest
 
+from coterie.cluster.host.run_keys import load_or_make_keys, remove_keys
 from coterie.errors import JoinError
-from coterie.launch.start.run_keys import load_or_make_keys, remove_keys
 from coterie.transport.control.key_files import read_key_files, write_key_files
 from coterie.transport.control.keys import JoinKey
 

@@ -23,8 +23,9 @@ class Caller:
 
     def __init__(self):
         self.present, self.changed = {}, asyncio.Event()
+        self.admission = Admission(frozenset([KEY.agent_public]), own_names=frozenset(["own"]))
         self.server = CallServer(
-            Admission(frozenset([KEY.agent_public])),
+            self.admission,
             lambda name, about: self.change(name, bytes(about[0])),
             lambda name: self.change(name, None),
         )
@@ -185,5 +186,27 @@ def test_a_call_that_is_cancelled_is_cancelled_where_it_is_answered():
         await asyncio.wait([answering])
         assert (answering.cancelled(), ann.done()) == (True, False)
         ann.cancel()
+
+    with_caller(play)
+
+
+def test_an_expired_key_cannot_take_the_calls_of_the_process_that_it_admitted(monkeypatch):
+    async def play(caller):
+        guest = CoordinatorKeys.make().join_key
+        caller.admission.guest_key = guest.agent_public
+        async with answering(caller, "ann", reversed_frames, guest):
+            caller.admission.guest_until_s = 0.0
+            monkeypatch.setattr(calls, "make_identity", lambda name: f"{name}:1:abc")
+            await CallAnswerer(caller.server.address, guest, "ann", [b"late"]).run(never)
+            assert caller.present == {"ann": b"new"}
+            assert bytes((await caller.server.call("ann", [b"a"]))[0]) == b"a"
+
+    with_caller(play)
+
+
+def test_the_name_of_a_local_process_gets_no_calls_with_another_key():
+    async def play(caller):
+        await CallAnswerer(caller.server.address, KEY, "own", [b"new"]).run(never)
+        assert not caller.present
 
     with_caller(play)

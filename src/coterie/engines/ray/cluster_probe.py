@@ -19,10 +19,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal
 
+from coterie.cluster.host.ray_workers import AUTH_MODE_VAR, with_token_auth
 from coterie.config.engine import ALL, AUTO, LOCAL, Engine
 from coterie.config.installed import install_remedy, require_package
 from coterie.config.job import Job, parse_job
-from coterie.engines.processes.activity import read_to_end
 from coterie.engines.ray.placement import (
     CPU,
     GPU,
@@ -42,6 +42,7 @@ from coterie.machine.network.addresses import (
     split_host_port,
 )
 from coterie.machine.processes.child_process import start_process
+from coterie.machine.processes.cpu_activity import read_to_end
 from coterie.machine.processes.python_command import module_command
 
 AccessReply = Literal["accepted", "refused", "silent"]
@@ -51,7 +52,6 @@ DIAL_TIMEOUT_S = 2.0
 ACCESS_TIMEOUT_S = 8.0
 COUNT_TIMEOUT_S = 45.0
 RECONNECT_S = 10.0
-AUTH_MODE_VAR = "RAY_AUTH_MODE"
 AUTH_TOKEN_VAR = "RAY_AUTH_TOKEN"
 AUTH_TOKEN_PATH_VAR = "RAY_AUTH_TOKEN_PATH"
 AUTOSCALE_TIMEOUT_S = 600.0  # for nodes that an autoscaler starts, unless the job sets a time
@@ -263,15 +263,6 @@ def check_replies(
             f"can run code on it. Start it with {AUTH_MODE_VAR}=token, or set "
             f"{AUTH_MODE_VAR}=disabled here to use it anyway."
         )
-
-
-def with_token_auth(env: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment with Ray's usage statistics off, and tokens on by default.
-
-    >>> with_token_auth({"RAY_AUTH_MODE": "disabled"})["RAY_AUTH_MODE"]
-    'disabled'
-    """
-    return {AUTH_MODE_VAR: "token", **env, "RAY_USAGE_STATS_ENABLED": "0"}
 
 
 def listen_address(address: str, listen: str) -> str:

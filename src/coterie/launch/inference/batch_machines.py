@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
-import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
+from coterie.cluster.host.ray_workers import RayWorkers
 from coterie.config.job import Job, dump_job, parse_job
 from coterie.engines.ray.cluster_probe import resolve_ray_job
-from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import JobError
 from coterie.launch.inference.batch_settings import BatchSettings
 from coterie.launch.inference.inviting import InvitationSettings, open_invitation
@@ -37,7 +35,6 @@ from coterie.stages.pool import RemoteAgent
 from coterie.stages.transfer import send_files
 from coterie.stages.wire import Message
 from coterie.transport.control.admission import OWN_KEY_FILE
-from coterie.transport.control.keys import JoinKey
 
 AGENT_COMMAND = module_command("coterie.launch.inference.batch_agent")
 
@@ -56,7 +53,7 @@ class BatchMachines:
     num_local: int
     run: RunRecorder
     stack: ExitStack
-    _ray: RayAgents | None = None
+    _ray: RayWorkers | None = None
     _working: dict[str, list[str]] = field(default_factory=dict)
     _num_stages: Callable[[], int] = int
 
@@ -112,11 +109,8 @@ class BatchMachines:
             self.run.poll_requests()
             if num_stages != (num_stages := self._num_stages()):
                 self.run.log(events.Demand(replicas=num_stages))
-            for ended in self._ray.reap(time.monotonic(), 0.0) if self._ray else ():
-                if ended.start_failure and not self._working:
-                    raise JobError(ended.start_failure)
-            if self._ray and self._ray.startup_error and not self._working:
-                raise JobError(self._ray.startup_error)
+            if self._ray and (failure := self._ray.check(bool(self._working))):
+                raise JobError(failure)
         replicas.inbox.put(KeyboardInterrupt())
 
     def _tell(self, name: str, state: str, reason: str) -> None:
@@ -143,7 +137,8 @@ class BatchMachines:
         if settings.engine != "ray":
             return invitation
         job = self._ray_job(source.root, ships)
-        return replace(invitation, listen=job.listen, on_open=partial(self._start_ray, job))
+        self._ray = self._ray_workers(job)
+        return replace(invitation, listen=job.listen, on_open=lambda *_: None, ray=self._ray)
 
     def _ray_job(self, root: str, ships: bool) -> Job:
         """Describe the agents in the form that Ray's placer reads."""
@@ -162,12 +157,9 @@ class BatchMachines:
         agents = job.agents.model_copy(update={"memory": settings.placement.memory_bytes})
         return job.model_copy(update={"agents": agents})
 
-    def _start_ray(self, job: Job, endpoint: str, key: JoinKey) -> None:
-        (folder := self.run.folder / "ray").mkdir(exist_ok=True)
+    def _ray_workers(self, job: Job) -> RayWorkers:
+        folder = self.run.folder / "ray"
+        folder.mkdir(exist_ok=True)
         Path(folder, "job.yaml").write_text(dump_job(job), "utf-8")
-        key.write(folder / OWN_KEY_FILE)
-        self.stack.callback((folder / OWN_KEY_FILE).unlink)
-        ray = RayAgents(folder, endpoint, self.run.log, offers_project=False)
-        self.stack.enter_context(closing(ray))
-        ray.start()
-        self._ray = ray
+        self.stack.callback((folder / OWN_KEY_FILE).unlink, missing_ok=True)
+        return RayWorkers(folder, self.run.log, offers_project=False)

@@ -14,12 +14,12 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from coterie.engines.processes.activity import cpu_seconds
 from coterie.launch.lending import background
 from coterie.launch.start.early_imports import Workload, can_fork
 from coterie.machine.compute.devices import may_use_gpu
 from coterie.machine.host.lent_agents import CLEAN_UP_S, LOAN_VARIABLE, Family, Loan, forget
 from coterie.machine.processes.child_process import last_log_line
+from coterie.machine.processes.cpu_activity import cpu_seconds
 from coterie.machine.processes.fork_client import (
     ForkServer,
     ModuleCommand,

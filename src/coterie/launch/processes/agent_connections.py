@@ -11,6 +11,7 @@ from coterie.coordinator.state.agents import Liveness
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.runs.log import events
 from coterie.runs.recorder import MemoryEvents
+from coterie.transport.control.admission import name_is_taken
 from coterie.transport.control.channel import ControlServer, name_of_agent
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import (
@@ -129,8 +130,7 @@ class AgentConnections:
     def _register(self, identity: bytes, hello: Hello) -> None:
         if hello.name in self._run.membership.members:
             # A second agent of this name, or a restart before the death was noticed.
-            reason = f"The run already has an agent called {hello.name}. Choose another --name."
-            self._control_server.refuse(identity, reason)
+            self._control_server.refuse(identity, name_is_taken(hello.name))
         elif self._run.is_fenced(hello):
             self._control_server.refuse(
                 identity, "This parameter server was replaced by another one."

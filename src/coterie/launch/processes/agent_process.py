@@ -271,8 +271,8 @@ def _work_for_pool(
     name: str, key: JoinKey, settings: JoinSettings, welcome: Welcome, client: ControlClient
 ) -> tuple[str, bool]:
     """Be a replica or a stage, and return why that ended and whether to join again."""
+    from coterie.cluster.host.local_stages import AgentStart
     from coterie.launch.processes.stage_agent import run_stage_agent
-    from coterie.stages.processes import AgentStart
     from coterie.transport.data.calls import ServerLost
 
     offer = welcome.job

@@ -7,15 +7,13 @@ user's command. Loads no torch.
 from __future__ import annotations
 
 import gc
-import math
 import os
-import random
 import select
 import signal
 import socket
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -23,12 +21,14 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
+from coterie.cluster.host.local_agents import LocalAgents
+from coterie.cluster.host.local_workers import local_agent_names
+from coterie.cluster.host.run_host import RunHost
+from coterie.cluster.host.supervisor import WorkerSupervisor
 from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job, dump_job, load_job
 from coterie.config.task_specs import SeparateSpec
 from coterie.coordinator.coordinator import Coordinator
-from coterie.coordinator.files.backup import BackupProvider
-from coterie.coordinator.files.models import ModelProvider
 from coterie.coordinator.files.offer import RunOffer
 from coterie.coordinator.files.own_copies import CopyChecker
 from coterie.coordinator.files.script_files import FolderHub
@@ -36,9 +36,8 @@ from coterie.coordinator.ranks.relaunch import EarlyOutput, relaunch_event
 from coterie.coordinator.ranks.run_state import RanksRun
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.user_scripts import is_log_version
-from coterie.engines.agent_supervisor import AgentSupervisor
 from coterie.engines.processes.data_source import DataSourceProcess
-from coterie.engines.processes.local_processes import LocalAgents, ServerProcess, local_agent_names
+from coterie.engines.processes.parameter_server import ServerProcess
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
 from coterie.launch.processes.agent_connections import AgentConnections
 from coterie.launch.processes.script_exits import (
@@ -47,7 +46,6 @@ from coterie.launch.processes.script_exits import (
     warn_of_late_errors,
 )
 from coterie.launch.start.command_clock import command_age_s, group_age_s
-from coterie.launch.start.run_keys import load_or_make_keys, remove_keys
 from coterie.launch.start.starting_point import read_first_weights
 from coterie.machine.limits.resources import granted_cores, memory_available_bytes
 from coterie.machine.processes.child_process import (
@@ -87,14 +85,11 @@ from coterie.runs.recorder import RunRecorder
 from coterie.runs.time_account import UNREAD_KINDS, TimeAccount
 from coterie.runs.trained_time import earlier_training_s
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
-from coterie.transport.control.admission import Admission
-from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk, Stop
 from coterie.transport.control.rank_messages import Relaunch
 from coterie.transport.control.sample_key import SampleKey
-from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.own_copies import OWN_COPIES
 
 if TYPE_CHECKING:  # A run imports these coordinators only if it needs them.
@@ -106,11 +101,6 @@ TICK_S = 0.1
 MIN_PAUSE_S = 1.0  # between two ticks, after which this process was asleep or busy
 HEARTBEAT_S = 2.0
 CHECK_TIMEOUT_S = 30.0  # for the check of the delivered model
-LATE_DRILL_WARNING = "The run ended before `drill` had killed an agent. Lower `drill.at`."
-ENDLESS_DRILL_WARNING = (
-    "`drill` kills no agent, because the length of this run is unknown. Set `until.steps`, "
-    "`until.epochs` or `until.minutes`."
-)
 MAX_FILE_NOTES = 10  # in the summary
 SAVE_TIMEOUT_S = 10.0  # how long saving may stall after the user's command was killed
 UNREPLAYED_KINDS = frozenset({"pace", "said", "work"})  # the frequent ones
@@ -135,16 +125,12 @@ class CoordinatorProcess:
             self._offer = replace(self._offer, workspace=self._project.offer.describe())
         self._run_folder = run_folder
         self._past_events = () if after_model_loss else past_events
-        own_names = local_agent_names(self.job) if self.job.engine.kind == "local" else ()
-        self._control_server, self._broker = _open_control_server(
-            self.job, run_folder, past_events, own_names
-        )
+        # The recorder is opened only once the port is, so that a refused run leaves no log.
+        self._host = RunHost.for_run(self.job, run_folder, self._log, past_events)
+        self._control_server = self._host.control
         self._control_server.has_workspace = self.job.sends_workspace
-        endpoint = self._control_server.endpoint
         self._recorder = RunRecorder(run_folder, self.job)
-        self._agents = create_agents(
-            self.job, run_folder, endpoint, launcher_pid, self._recorder.log, fork_server
-        )
+        self._agents = create_agents(self.job, run_folder, launcher_pid, self._log, fork_server)
         self._resume = resume
         self._hub = FolderHub(
             Path.cwd(), run_folder, self._recorder.log, lambda: self.coordinator.run.is_folder_idle
@@ -161,20 +147,20 @@ class CoordinatorProcess:
         else:
             self.coordinator.restore_agreements(past_events)
         self._is_terminated = False
-        self._will_restart = False  # if so, remote agents reconnect with the same keys
         self._parameter_server = ServerProcess(
-            run_folder, endpoint, launcher_pid, fork_server=fork_server
+            run_folder, self._host.address.endpoint, launcher_pid, fork_server=fork_server
         )
         self._data_source = DataSourceProcess(run_folder, fork_server)
         self._connections = AgentConnections(
             self._control_server, self.coordinator.run, self._recorder.log
         )
         self._early_output = EarlyOutput()
-        self._kill_at_s: float | None = None
         self._next_heartbeat_s = self._last_chunk_s = 0.0
         self._awake_s = time.monotonic()
-        self._backup = BackupProvider(self.job, run_folder, self._recorder.log)
         self.skipped_warning = ""  # why a newer checkpoint was skipped
+
+    def _log(self, event: events.Record) -> None:
+        self._recorder.log(event)
 
     def _set_coordinator(self, is_auto_resumed: bool, past_events: Iterable[Event]) -> None:
         resume = ResumeState(self._resume.files, self._resume.meta) if self._resume else None
@@ -215,7 +201,7 @@ class CoordinatorProcess:
                     self._receive_messages()
                     self._handle_exits()
                     self.coordinator.tick(self._now_s())
-                    self._inject_drill_fault()
+                    self._follow_drill()
                     self._send_heartbeats()
                     if self._hub.stale_read:
                         self.coordinator.run.fail(self._hub.stale_read)
@@ -244,7 +230,7 @@ class CoordinatorProcess:
         if not run.shares_batches or run.is_model_lost or run.is_abandoned:
             return
         while True:
-            running = sorted(filter(run.has_final_weights, self._agents.running_agents()))
+            running = sorted(filter(run.has_final_weights, self._agents.running_workers()))
             self._recorder.poll_requests()
             is_terminated = self._is_terminated and not run.has_sent_sigterm  # to a handler
             if wait.is_over(running, is_terminated, time.monotonic()):
@@ -268,7 +254,7 @@ class CoordinatorProcess:
             return
         deadline_s = time.monotonic() + CHECK_TIMEOUT_S
         is_separate = self.job.has_separate_tasks  # Each agent then has models of its own.
-        while any(is_separate or run.has_final_weights(n) for n in self._agents.running_agents()):
+        while any(is_separate or run.has_final_weights(n) for n in self._agents.running_workers()):
             if self._recorder.is_interrupted or time.monotonic() > deadline_s:
                 break
             mark_alive()
@@ -283,18 +269,18 @@ class CoordinatorProcess:
             self._hub.finish(lambda: "" if self._recorder.is_interrupted and not is_final else main)
 
     def _offer_files(self) -> None:
+        broker = self._host.broker
         if self._project:
-            self._project.serve(self._broker)
+            self._project.serve(broker)
         if self._offer.written_files:
-            self._hub.serve(self._broker)
+            self._hub.serve(broker)
         if self._offer.shares_samples:
-            self._data_source.offer(self.job, self._broker)
+            self._data_source.offer(self.job, broker)
         if self.job.script is not None:  # It may start again with real ranks.
-            self._broker.provide(OWN_COPIES, CopyChecker(self.job, self._ranks_start_s).respond)
-        models = ModelProvider(self._broker, self._offer.models)
+            broker.provide(OWN_COPIES, CopyChecker(self.job, self._ranks_start_s).respond)
+        models = self._host.offer_files(self._offer.models)
         if self.job.agents.remote and self.job.agents.local:  # This machine needs them anyway.
             models.prepare()
-        self._backup.serve(self._broker)
 
     def _ranks_start_s(self) -> float:
         """Return the Unix time at which the present ranks began, or 0 if there are none."""
@@ -303,18 +289,18 @@ class CoordinatorProcess:
 
     def _update_backup(self) -> None:
         run = self.coordinator.run
-        if self.job.backup_on and run.has_begun:
-            self._backup.tick(run.last_logged_round, run.is_ending)
+        if self._host.backup and run.has_begun:
+            self._host.backup.tick(run.last_logged_round, run.is_ending)
 
     def _finish_backup(self) -> None:
         run = self.coordinator.run
-        if self.job.backup_on and run.has_begun and not run.is_model_lost:
+        if self._host.backup and run.has_begun and not run.is_model_lost:
             self._recorder.log_written(wait=True)
-            self._backup.finish()
+            self._host.backup.finish()
 
     def _start_run(self) -> None:
         run = self.coordinator.run
-        endpoint = self._control_server.endpoint
+        endpoint = self._host.address.endpoint
         start = _start_event(run, self._run_folder, endpoint, self._resume is not None)
         start.prepared_s = 0.0 if run.is_auto_resumed else command_age_s()
         if group_s := min(start.prepared_s, group_age_s()):
@@ -322,17 +308,16 @@ class CoordinatorProcess:
         if self.job.agents.remote:
             start.offers = self._offer.describe()
         self._recorder.start(start, self._resume, self.skipped_warning)
-        self._agents.start()
+        self._host.start_workers(self._agents)
 
     def _take_over(self) -> None:
         """Take over from a coordinator that died, whose processes still run."""
         self._recorder.log(events.CoordinatorReturned(state="returned", pid=os.getpid()))
-        past = [e for e in self._past_events if "pid" in e or e["kind"] == "fault"]
-        self._agents.adopt({e["member"]: e["pid"] for e in past if e["kind"] == "agent"})
+        past = [event for event in self._past_events if "pid" in event]
+        agent_pids = {e["member"]: e["pid"] for e in past if e["kind"] == "agent"}
+        self._host.start_workers(self._agents, agent_pids)
         if server_pids := [e["pid"] for e in past if e["kind"] == "server"]:
             self._parameter_server.adopt(server_pids[-1])
-        if any(event["kind"] == "fault" for event in past):
-            self._kill_at_s = float("inf")  # the drill took place already
 
     def _on_signal(self, number: int) -> None:
         if number == signal.SIGTERM:
@@ -369,14 +354,11 @@ class CoordinatorProcess:
 
     def close(self) -> None:
         """End the processes that this one has started, and close its sockets."""
-        self._agents.close()
+        self._host.end_workers()
         self._put_back_files()
         self._parameter_server.close()
-        self._broker.close()
+        self._host.close()
         self._data_source.close()
-        self._control_server.close()
-        if not self._will_restart:
-            remove_keys(self._run_folder)
 
     def _put_back_files(self) -> None:
         """Undo the deletions of a restarted script that was killed during its set-up."""
@@ -420,9 +402,7 @@ class CoordinatorProcess:
 
     def _handle_exits(self) -> None:
         self._maintain_server()
-        drill = self.job.drill
-        restart_after_s = drill.restart_after_s if drill else self._agents.restart_after_s
-        for ended in self._agents.reap(time.monotonic(), restart_after_s):
+        for ended in self._host.poll(time.monotonic()):
             # An earlier coordinator may have restarted the agent without logging its process.
             member = self._past_events and self.coordinator.run.membership.members.get(ended.name)
             if member and self._agents.adopt_namesake(ended.name, member.hello.pid):
@@ -430,13 +410,11 @@ class CoordinatorProcess:
             if ended.start_failure and not self.coordinator.run.has_begun:
                 self.coordinator.run.fail(ended.start_failure)
             self.coordinator.handle_loss(ended.name, ended.reason, self._now_s())
-        for name, (reason, since_s) in list(self._agents.unreachable_agents.items()):
+        for name, (reason, since_s) in list(self._agents.unreachable.items()):
             if self.coordinator.confirm_loss(name, reason, since_s, self._now_s()):
-                del self._agents.unreachable_agents[name]
-        if self._agents.fatal_error:
-            self.coordinator.run.fail(self._agents.fatal_error)
-        if self._agents.startup_error and not self.coordinator.run.has_begun:
-            self.coordinator.run.fail(self._agents.startup_error)
+                del self._agents.unreachable[name]
+        if failure := self._agents.check(self.coordinator.run.has_begun):
+            self.coordinator.run.fail(failure)
 
     def _maintain_server(self) -> None:
         """Keep a parameter server running as long as the strategy uses one."""
@@ -456,24 +434,17 @@ class CoordinatorProcess:
         if is_needed and self._parameter_server.popen is None:
             self._parameter_server.start()
 
-    def _inject_drill_fault(self) -> None:
-        """Kill the drill's agent, within a second after the drill's point in the run."""
-        drill = self.job.drill
-        now_s = time.monotonic()
+    def _follow_drill(self) -> None:
         run = self.coordinator.run
-        if drill is None or not run.has_begun or self._kill_at_s == math.inf:
+        if self.job.drill is None or not run.has_begun:
             return
-        fraction = run.limits.shown_fraction(run.done())
-        has_length = run.limits.expected or run.limits.until.keys() & BUDGET_KEYS
-        if self._kill_at_s is None and (fraction or 0.0) >= drill.at:
-            self._kill_at_s = now_s + random.Random(self.job.seed).random()
-        if run.is_done or not (has_length or self._kill_at_s):
-            self._kill_at_s = math.inf
-            self._recorder.warn(LATE_DRILL_WARNING if has_length else ENDLESS_DRILL_WARNING)
-        elif self._kill_at_s is not None and now_s >= self._kill_at_s:
-            self._kill_at_s = float("inf")
-            self._recorder.log(events.FaultInjected(member=drill.kill, action="kill -9"))
-            self._agents.kill(drill.kill)
+        fraction = None
+        if run.limits.expected or run.limits.until.keys() & BUDGET_KEYS:
+            fraction = run.limits.shown_fraction(run.done()) or 0.0
+        if run.is_done:
+            self._host.end_training()
+        else:
+            self._host.follow_progress(fraction, time.monotonic())
 
     def _send_heartbeats(self) -> None:
         """Send heartbeats, check which processes are active, and trim their logs."""
@@ -484,7 +455,7 @@ class CoordinatorProcess:
             if is_staging(self._run_folder, SAVE_TIMEOUT_S):
                 self.coordinator.run.last_saving_s = time.monotonic()
             server = {SERVER} if self._parameter_server.is_active() else set()
-            active = self._agents.active_agents() | server
+            active = self._agents.active_workers() | server
             self.coordinator.run.membership.record_signs_of_life(active, time.monotonic())
             self._connections.send_to_all(Heartbeat())
             # A broken connection may have lost the message.
@@ -515,7 +486,7 @@ class CoordinatorProcess:
             if name == SERVER:
                 self._parameter_server.kill()
             else:
-                self._agents.kill(name)
+                self._host.kill(name)
         run.outbox.clear()
 
     def _finish(self) -> int:
@@ -536,7 +507,7 @@ class CoordinatorProcess:
                 recorder.log(events.Note(text=text))
             else:
                 recorder.warn(text)
-            self._will_restart = True
+            self._host.keeps_keys = True
             return EXIT_PARKED if run.is_parked else EXIT_MODEL_LOST
         if run.is_model_lost and in_pool and run.stop_reason == INTERRUPTED:
             run.failure = ""  # The pool resumes the run from its last checkpoint.
@@ -589,29 +560,6 @@ def _open_project(job: Job, run_folder: Path) -> ProjectService | None:
     return ProjectService(job, run_folder)
 
 
-def _open_control_server(
-    job: Job, run_folder: Path, past_events: Iterable[Event], own_names: Sequence[str]
-) -> tuple[ControlServer, FetchBroker]:
-    """Listen for agents. A restarted coordinator reuses the address and the keys."""
-    is_new_run = not past_events
-    keys = load_or_make_keys(run_folder, is_new_run, job.given_keys)
-    admission = Admission.for_run(
-        keys.join_key,
-        run_folder,
-        job.agents.key_minutes,
-        is_new_run=is_new_run,
-        own_names=own_names,
-    )
-    server = ControlServer(_previous_endpoint(past_events) or job.listen, keys, admission)
-    return server, FetchBroker(server.port_forwarder, keys, admission)
-
-
-def _previous_endpoint(past_events: Iterable[Event]) -> str:
-    """Return the previous coordinator's address, to which agents reconnect."""
-    endpoints = [event["endpoint"] for event in past_events if event["kind"] == "run"]
-    return str(endpoints[-1]) if endpoints else ""
-
-
 def create_coordinator(
     job: Job, run_folder: Path, resume: ResumeState | None, past_events: Iterable[Event]
 ) -> Coordinator | SeparateCoordinator | RanksCoordinator:
@@ -641,19 +589,14 @@ def create_coordinator(
 
 
 def create_agents(
-    job: Job,
-    run_folder: Path,
-    endpoint: str,
-    launcher_pid: int,
-    log: events.Log,
-    fork_server: ForkServer | None = None,
-) -> AgentSupervisor:
+    job: Job, run_folder: Path, launcher_pid: int, log: events.Log, fork_server: ForkServer | None
+) -> WorkerSupervisor:
     """Create the supervisor of a job's agents, on this machine or on a Ray cluster."""
     if job.engine.kind == "ray":
-        from coterie.engines.ray.remote_agents import RayAgents
+        from coterie.cluster.host.ray_workers import RayWorkers
 
-        return RayAgents(run_folder, endpoint, log)
-    return LocalAgents(job, run_folder, endpoint, launcher_pid, fork_server=fork_server)
+        return RayWorkers(run_folder, log)
+    return LocalAgents.of_job(job, run_folder, launcher_pid, fork_server)
 
 
 def name_script_logs(job: Job, run_folder: Path) -> str:

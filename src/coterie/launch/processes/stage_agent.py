@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.agents.runtime.preemption import was_terminated
+from coterie.cluster.host.local_stages import AgentStart, read_parent
 from coterie.config.installed import REPLICA_PACKAGES, require_package
 from coterie.errors import EXIT_FAILED, EXIT_TERMINATED
 from coterie.machine.compute.memory_limit import own_limit_bytes
@@ -22,7 +23,6 @@ from coterie.machine.limits.throttle import DutyCycle
 from coterie.machine.network.event_loop import run_with_sockets
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.standby import FLAG, receive_arguments
-from coterie.stages.processes import AgentStart, read_parent
 from coterie.stages.wire import REPLICA
 from coterie.transport.data.calls import CallAnswerer
 from coterie.transport.fetch.client import FetchClient
@@ -112,7 +112,7 @@ def _create(path: str, context: object) -> object:
 def main() -> None:
     """Run the local agent that the arguments name, or that a pool names later."""
     if sys.argv[1] == FLAG:
-        from coterie.stages.processes import STAGE_MODULES
+        from coterie.cluster.host.local_stages import STAGE_MODULES
 
         die_with_parent(int(sys.argv[2]))
         with suppress(Exception):  # A service reports what cannot be imported, if it needs it.

@@ -86,10 +86,8 @@ def _unsupported_keys(job: Job) -> list[str]:
         "split/deterministic": job.deterministic,
         "split/strategy": job.strategy != "auto",
         "split/baselines": job.baselines,
-        "split/drill": job.drill,
         "split/agents.spares": job.agents.spares,
         "split/agents.use_all": job.agents.use_all,
-        "split/agents.key_minutes": job.agents.key_minutes,
     }
     return [key for key, is_set in settings.items() if is_set]
 

@@ -7,21 +7,21 @@ import os
 import signal
 import time
 from collections import Counter
+from collections.abc import Iterable
 from itertools import filterfalse
 from pathlib import Path
 from threading import Event
 
+from coterie.cluster.host.local_workers import local_agent_names
+from coterie.cluster.host.ray_workers import RayWorkers
+from coterie.cluster.host.run_host import RunHost
 from coterie.config.job import Job, load_job
-from coterie.coordinator.files.backup import BackupProvider
 from coterie.coordinator.files.offer import RunOffer
 from coterie.coordinator.progress_watch import ProgressWatch
-from coterie.engines.processes.local_processes import local_agent_names
-from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import CoterieError, JobError
 from coterie.launch.split.split_restart import BeforeCrash
 from coterie.launch.split.split_run import SplitLoop
 from coterie.launch.split.split_stalls import SplitStalls
-from coterie.launch.start.run_keys import load_or_make_keys, remove_keys
 from coterie.llm.post_training.user_process import RewardError
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
@@ -29,15 +29,14 @@ from coterie.runs.folder.run_folder import RunRefused
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.event_log import StoredEvents
+from coterie.runs.log.event_text import Event as LoggedEvent
 from coterie.runs.log.event_text import EventCallback
 from coterie.runs.log.process_logs import trim_logs
 from coterie.runs.recorder import REQUEST_INTERVAL_S, RunEnd, RunRecorder
-from coterie.stages.open_pool import PoolSettings, open_pool
+from coterie.stages.open_pool import PoolSettings, pool_on_host
 from coterie.stages.pool import AgentPool, StageFailed
 from coterie.stages.training.task import split_task_type
 from coterie.tracebacks import split_traceback, traceback_of
-from coterie.transport.control.admission import OWN_KEY_FILE
-from coterie.transport.control.keys import JoinKey
 
 REJOIN_TIMEOUT_S = 60.0  # After a crash, the run then continues with the agents that it has.
 
@@ -52,14 +51,16 @@ def train_split(
     job = load_job(run_folder / "job.yaml")
     with RunRecorder(run_folder, job, show) as run:
         before_crash = None
+        past_events: Iterable[LoggedEvent] = ()
         if has_crashed:
-            before_crash = BeforeCrash.read(StoredEvents(run_folder / EVENTS_FILE))
+            past_events = StoredEvents(run_folder / EVENTS_FILE)
+            before_crash = BeforeCrash.read(past_events)
             run.log(events.CoordinatorReturned(state="returned", pid=os.getpid()))
         try:
             loop = SplitLoop(job, split_task_type(job)(job), run, resume, before_crash)
         except CoterieError as error:
             raise RunRefused(f"{error}\n{traceback_of(error)}".strip()) from None
-        coordinator = _Coordinator(job, run, loop)
+        coordinator = _Coordinator(job, run, loop, past_events)
         previous_handler = signal.signal(signal.SIGTERM, lambda *_: coordinator.stop())
         # The coordinator's own loop calls the user's dataset.
         watch = ProgressWatch(run, "the coordinator", loop.save_snapshot, Event())
@@ -73,13 +74,15 @@ def train_split(
 class _Coordinator:
     """Opens the pool of agents, and responds to requests while the training loop awaits them."""
 
-    def __init__(self, job: Job, run: RunRecorder, loop: SplitLoop) -> None:
+    def __init__(
+        self, job: Job, run: RunRecorder, loop: SplitLoop, past_events: Iterable[LoggedEvent]
+    ) -> None:
         self._job = job
         self._run = run
         self._loop = loop
         self._pool: AgentPool | None = None
-        self._ray: RayAgents | None = None
-        self._backup = BackupProvider(job, run.folder, run.log) if job.backup_on else None
+        self._past_events = past_events  # of the coordinators that have crashed
+        self._host: RunHost | None = None
         self._offer = RunOffer.of_split_run(job)
         self._joins = Counter[str]()
 
@@ -87,9 +90,8 @@ class _Coordinator:
         self._run.is_interrupted = True
 
     def close(self) -> None:
-        if self._ray:
-            self._ray.close()
-        remove_keys(self._run.folder)
+        if self._host:
+            self._host.close()
 
     async def run(self) -> RunEnd:
         run = self._run
@@ -101,12 +103,10 @@ class _Coordinator:
             run.poll_requests()
             run.log_written()
             trim_logs(run.folder)
-            if self._backup and self._loop.has_begun:
-                self._backup.tick()
             self._loop.follow_waits()
             if self._pool:
                 self._pool.dismiss(filterfalse(self._loop.needs, self._pool.leaving))
-            failure = self._check_ray()
+            failure = self._tend_host()
             if failure or (run.is_interrupted and not self._loop.can_save):
                 break
             is_training = self._loop.has_begun and not self._loop.has_ended
@@ -125,20 +125,16 @@ class _Coordinator:
             self._loop.save_snapshot()
             raise
 
-    def _check_ray(self) -> str:
-        """Log Ray's reports, and return the reason if its agents cannot start.
-
-        The pool itself notices a lost agent, whose connection can outlive Ray on its node.
-        """
-        if self._ray is None:
+    def _tend_host(self) -> str:
+        """Keep the backup and the drill going, and return the reason if the agents cannot work."""
+        host = self._host
+        if host is None or host.workers is None:
             return ""
-        failure = ""
-        for ended in self._ray.reap(time.monotonic(), self._ray.restart_after_s):
-            if not self._loop.has_ended:
-                self._run.log(events.Placed(text=f"{ended.name} {ended.reason}"))
-            failure = failure or ended.start_failure
-        has_begun = self._loop.has_begun or self._loop.before_crash
-        return self._ray.fatal_error or ("" if has_begun else failure or self._ray.startup_error)
+        if self._loop.has_begun and host.backup:
+            host.backup.tick()
+        if self._loop.has_begun and not self._loop.has_ended:
+            host.follow_progress(self._loop.fraction, time.monotonic())
+        return host.workers.check(self._loop.has_begun or self._loop.before_crash is not None)
 
     def _fail(self, error: CoterieError) -> RunEnd:
         text, traceback = (
@@ -159,41 +155,36 @@ class _Coordinator:
 
     async def _train(self) -> RunEnd:
         job = self._job
-        before_crash = self._loop.before_crash
+        run = self._run
+        host = self._host = RunHost.for_run(job, run.folder, run.log, self._past_events)
+        offers = self._offer.describe() if job.agents.remote else ()
+        self._loop.log_start(host.address.endpoint, offers)
+        is_on_ray = job.engine.kind == "ray"
         settings = PoolSettings(
-            local_names=local_agent_names(job) if job.engine.kind == "local" else (),
+            local_names=() if is_on_ray else local_agent_names(job),
             memory_bytes=job.agents.memory,
             root=Path(job.root),
             service="train",
-            log_folder=self._run.folder,
+            log_folder=run.folder,
             speeds=job.agents.speeds,
+            ray=RayWorkers(run.folder, run.log) if is_on_ray else None,
             job=job,
-            listen=before_crash.endpoint if before_crash else job.listen,
             files=self._offer,
-            keys=load_or_make_keys(self._run.folder, before_crash is None, job.given_keys),
-            on_listen=self._on_listen,
             offer={"trains": True},
-            backup=self._backup,
         )
-        async with open_pool(settings, self._on_change) as pool:
+        async with pool_on_host(host, settings, self._on_change) as pool:
             self._pool = pool
             for name in pool.agents:
                 self._on_change(name, "joined", "")
             await self._wait_for_agents(pool)
             await self._loop.train(pool)
-            if self._backup:
-                self._run.log_written(wait=True)
-                self._backup.tick()
-                self._backup.finish()
+            host.end_training()
+            if host.backup:
+                run.log_written(wait=True)
+                host.backup.tick()
+                host.backup.finish()
         await self._loop.check_delivery()
         return self._loop.finish(num_rejoined=self._joins.total() - len(self._joins))
-
-    def _on_listen(self, endpoint: str, key: JoinKey) -> None:
-        self._loop.log_start(endpoint, self._offer.describe() if self._job.agents.remote else ())
-        if self._job.engine.kind == "ray":
-            key.write(self._run.folder / OWN_KEY_FILE)
-            self._ray = RayAgents(self._run.folder, endpoint, self._run.log)
-            self._ray.start()  # After a crash, it adopts the agents that still run.
 
     async def _wait_for_agents(self, pool: AgentPool) -> None:
         agents = self._job.agents

@@ -12,7 +12,6 @@ from coterie.runs.log.event_text import Event
 class BeforeCrash:
     """What has happened since the user started or resumed the run."""
 
-    endpoint: str = ""  # to which joined agents reconnect
     elapsed_s: float = 0.0
     num_agents: int = 0  # in the last plan
 
@@ -20,9 +19,9 @@ class BeforeCrash:
     def read(cls, events: Iterable[Event]) -> BeforeCrash:
         """Add up the work of the coordinators that have crashed.
 
-        >>> start = [{"kind": "run", "endpoint": "pi:7000"}, {"kind": "progress", "elapsed_s": 5}]
+        >>> start = [{"kind": "run"}, {"kind": "progress", "elapsed_s": 5}]
         >>> BeforeCrash.read([*start, *start, {"kind": "coordinator"}, *start])
-        BeforeCrash(endpoint='pi:7000', elapsed_s=10.0, num_agents=0)
+        BeforeCrash(elapsed_s=10.0, num_agents=0)
         """
         found = cls()
         started_s = 0.0
@@ -32,7 +31,8 @@ class BeforeCrash:
                 case "coordinator" | "stopped":
                     is_restart = event["kind"] == "coordinator"
                 case "run":
-                    found = found if is_restart else cls(event.get("endpoint", ""))
+                    if not is_restart:
+                        found = cls()
                     started_s = found.elapsed_s
                     is_restart = False
                 case "progress":

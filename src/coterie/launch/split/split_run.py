@@ -118,6 +118,11 @@ class SplitLoop:
         return self._record.num_steps
 
     @property
+    def fraction(self) -> float | None:
+        """How much of the run is done, or None if only metrics end it."""
+        return self._record.fraction(self._run.elapsed_s)
+
+    @property
     def can_save(self) -> bool:
         """Whether the current state can be saved without waiting for agents to load it."""
         return self.has_begun and self._learner.is_ready

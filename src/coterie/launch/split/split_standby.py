@@ -7,13 +7,18 @@ import signal
 import subprocess
 from contextlib import suppress
 
+from coterie.cluster.host.local_stages import (
+    AGENT_COMMAND,
+    STAGE_MODULES,
+    STANDBYS,
+    local_environments,
+)
 from coterie.launch.start.early_imports import can_fork
 from coterie.machine.compute.devices import may_use_gpu, visible_gpus
 from coterie.machine.dependencies.torch_import import import_torch
 from coterie.machine.processes.fork_safety import fork_hazard, stop_thread_pools
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.standby import Standby
-from coterie.stages.processes import AGENT_COMMAND, STAGE_MODULES, STANDBYS, local_environments
 
 
 def prepare(launcher_pid: str, num_agents: str, _padding: str) -> None:

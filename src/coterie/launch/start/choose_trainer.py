@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from coterie.agents.files.from_pretrained import using_backup_models
+from coterie.cluster.host.local_workers import local_agent_names
 from coterie.config.hidden_secrets import hide_values_in
 from coterie.config.installed import check_installed
 from coterie.config.job import Job, Script, load_job, parse_job
@@ -26,7 +27,6 @@ from coterie.config.task_specs import MultiSpec
 from coterie.data.pretrained.base_files import check_base_files, store_base_files
 from coterie.data.pretrained.base_model import pinned, with_pinned_teacher
 from coterie.data.pretrained.task_model import pinned_pretrained
-from coterie.engines.processes.local_processes import local_agent_names
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.launch.result import RunResult
 from coterie.launch.split.split_choice import is_split

@@ -12,13 +12,13 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, Any
 
+from coterie.cluster.host.run_keys import remove_keys
 from coterie.debug_log import DEBUG_PREFIX
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError, TrainingError
 from coterie.launch.result import RunResult
 from coterie.launch.start.caller_requests import CallerRequests
 from coterie.launch.start.early_imports import SPLIT_COMMAND, take_split_standby
 from coterie.launch.start.forked_coordinator import COMMAND, take_forked_coordinator
-from coterie.launch.start.run_keys import remove_keys
 from coterie.machine.processes.child_process import (
     EXIT_DONE,
     EXIT_INTERRUPTED,

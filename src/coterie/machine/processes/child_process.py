@@ -34,7 +34,6 @@ RELAUNCH_KEY_VARIABLE = "COTERIE_RELAUNCH_KEY"  # Unlike a command line, it is p
 NO_PID = 0  # no process has this number
 MAX_RESTARTS = 3  # in a row, each soon after a start
 STABLE_AFTER_S = 30.0  # a process that ran for longer did not fail to start
-RETRY_AFTER_S = 600.0  # for an agent that has used up its restarts, since the cause may pass
 POLL_S = 0.01
 LOG_TAIL_BYTES = 4096  # in which the last line of a log is looked for
 OWN_EXIT_LINE = b"This process has ended by itself.\n"

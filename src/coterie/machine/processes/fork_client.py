@@ -14,7 +14,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from coterie.machine.processes.child_process import NO_PID, AdoptedProcess, start_process
+from coterie.machine.processes.child_process import (
+    NO_PID,
+    AdoptedProcess,
+    ProcessHandle,
+    start_process,
+)
 from coterie.machine.processes.python_command import module_command
 
 # torch looks up the name of each address that it connects to; a slow DNS would delay each group.
@@ -185,6 +190,12 @@ class ForkedProcess:
             self._connection.shutdown(socket.SHUT_RD)
         if self.poll() is None and self._process is not None:
             self._process.kill()
+
+
+def busy_pid(process: ProcessHandle, server: ForkServer | None) -> int:
+    """Return a process's ID, or that of the fork server while it imports for that process."""
+    is_awaited = process.pid == NO_PID and process.poll() is None
+    return server.pid if server and is_awaited else process.pid
 
 
 def _socket_pair() -> tuple[socket.socket, socket.socket]:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from coterie.cluster.host.ray_workers import RayWorkers
 from coterie.config.data_paths import with_data_below_root
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
@@ -37,6 +38,7 @@ class Invitation:
     keys: CoordinatorKeys = field(default_factory=CoordinatorKeys.make)
     tell: Callable[[list[str]], object] = lambda lines: None  # shows what is offered
     state: str = ""  # names what every machine receives, in place of a server's words
+    ray: RayWorkers | None = None  # places the machines that join
 
     def __post_init__(self) -> None:
         check_sendable(self.source)
@@ -52,7 +54,13 @@ class Invitation:
             self.on_open(endpoint, key)
 
         return replace(
-            pool, job=job, listen=self.listen, files=files, keys=self.keys, on_listen=on_listen
+            pool,
+            job=job,
+            listen=self.listen,
+            files=files,
+            keys=self.keys,
+            on_listen=on_listen,
+            ray=self.ray,
         )
 
     def _job(self) -> Job | None:

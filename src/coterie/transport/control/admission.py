@@ -95,12 +95,12 @@ class Admission:
         >>> admission.name_refusal("agent-0", b"own"), admission.name_refusal("ann", b"other")
         ('', '')
         >>> admission.name_refusal("agent-0", b"other")
-        'This run already has an agent named agent-0. Choose another name with --name.'
+        'There is already an agent named agent-0. Choose another name with --name.'
         """
         if self.own_key is not None and key == self.own_key:
             return ""
         if name in self.own_names:
-            return f"This run already has an agent named {name}. Choose another name with --name."
+            return name_is_taken(name)
         try:
             check_agent_name(name)
         except JoinError as error:
@@ -160,6 +160,11 @@ class Admission:
 MAX_NAME_LENGTH = 64
 RESERVED_NAMES = (SERVER, COORDINATOR)  # used by the run's own processes
 _NAME_PATTERN = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9._-]{{0,{MAX_NAME_LENGTH - 1}}}")
+
+
+def name_is_taken(name: str) -> str:
+    """Return the refusal of a second agent with this name."""
+    return f"There is already an agent named {name}. Choose another name with --name."
 
 
 def check_agent_name(name: str) -> None:

@@ -10,10 +10,11 @@ import asyncio
 import itertools
 import logging
 import struct
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import zmq
 import zmq.asyncio
@@ -27,6 +28,7 @@ from coterie.transport.connection.shutdown import terminate
 from coterie.transport.connection.sockets import Listener, sender_key
 from coterie.transport.connection.zero_copy import send_without_copy
 from coterie.transport.control.admission import Admission
+from coterie.transport.control.channel import make_identity, name_of_agent
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.port_forwarder import (
     cancel_all,
@@ -65,12 +67,20 @@ class ServerLost(JoinError):
     """The server has ended without saying so."""
 
 
+class _Callee(NamedTuple):
+    identity: bytes
+    key: bytes
+
+
 class CallServer:
     """Calls the processes that have connected with an admitted key, within one event loop.
 
     `on_ready` receives a process's name and its description of itself. `on_gone` receives the name.
     With `keys`, the callees of an earlier server can still connect. `on_leaving` receives the name
     of a process that waits to be dismissed.
+
+    Calls are routed by the secret identity with which the control channel has admitted a process.
+    A temporary key that has expired therefore cannot take the calls of another process.
 
     >>> from coterie.transport.control.keys import CoordinatorKeys
     >>> async def add(frames):
@@ -103,7 +113,7 @@ class CallServer:
         self._on_part: dict[tuple[str, bytes], Callable[[Buffers], object]] = {}
         self._numbers = itertools.count(1)
         self._admission = admission
-        self._keys: dict[str, bytes] = {}  # by name
+        self._callees: dict[str, _Callee] = {}  # the last one that was ready, by name
         keys = keys or CoordinatorKeys.make()
         self._listener = Listener(
             zmq.asyncio.Context(), CALLS, keys.server_secret, admission.is_known, router_mandatory=1
@@ -180,30 +190,48 @@ class CallServer:
 
     async def _send(self, name: str, frames: Frames) -> bool:
         """Send frames to a process, and return whether it was still connected."""
-        is_sent = name not in self._keys or self._admission.is_known(self._keys[name])
-        try:  # A process whose pairing has been revoked gets only a goodbye.
-            await send_without_copy(
-                self._router, [name.encode(), *(frames if is_sent else [GOODBYE])]
-            )
-        except zmq.ZMQError:
+        callee = self._callees.get(name)
+        if callee is None:
+            return False
+        if self._admission.is_known(callee.key):
+            is_sent = await self._send_to(callee.identity, frames)
+        else:  # A process whose pairing has been revoked gets only a goodbye.
+            await self._send_to(callee.identity, [GOODBYE])
             is_sent = False
         if not is_sent:
             self.forget(name)
         return is_sent
 
+    async def _send_to(self, identity: bytes, frames: Frames) -> bool:
+        try:
+            await send_without_copy(self._router, [identity, *frames])
+        except zmq.ZMQError:
+            return False
+        return True
+
+    def _admits(self, name: str, sender: _Callee) -> bool:
+        process = sender.identity.partition(b"#")[0]
+        if self._admission.refusal(process, sender.key, time.monotonic()):
+            return False
+        return not self._admission.name_refusal(name, sender.key)
+
     async def _receive(self) -> None:
         while True:
             identity, *frames = await self._router.recv_multipart(copy=False)
-            name = identity.bytes.decode(errors="replace")
-            number, *buffers = [frame.buffer for frame in frames] or [memoryview(READY)]
-            if frames:
-                self._keys[name] = sender_key(frames[0])
-            if not self._admission.is_known(self._keys.get(name, b"")):
-                await self._send_away(name, GOODBYE)
-            elif bytes(number) == READY:
+            if not frames:
+                continue
+            name = name_of_agent(identity.bytes)
+            sender = _Callee(identity.bytes, sender_key(frames[0]))
+            number, *buffers = [frame.buffer for frame in frames]
+            if bytes(number) == READY and self._admits(name, sender):
                 self.forget(name)  # calls in flight were lost with the connection
+                self._callees[name] = sender
                 self._open[name] = {}
                 self._on_ready(name, buffers)
+            elif sender != self._callees.get(name):  # It was refused, or another has its name now.
+                await self._send_to(sender.identity, [GOODBYE])
+            elif not self._admission.is_known(sender.key):
+                await self._send_away(name, GOODBYE)
             elif bytes(number) == LEAVING:
                 self._on_leaving(name)
             elif bytes(number[8:]) == PART:
@@ -244,7 +272,8 @@ class CallAnswerer:
         self._about = about
         self._context = zmq.asyncio.Context()
         locator = Locator.of(forwarder or address, key)
-        self._dialer = Dialer(self._context, CALLS, locator, name.encode(), server_public)
+        identity = make_identity(name).encode()
+        self._dialer = Dialer(self._context, CALLS, locator, identity, server_public)
         self._dealer: zmq.asyncio.Socket = self._dialer.socket
         self._answers: dict[bytes, asyncio.Task[None]] = {}  # by the number of the call
 

@@ -9,9 +9,10 @@ import threading
 from dataclasses import asdict, replace
 from typing import Any
 
+from coterie.cluster.host.ray_workers import with_token_auth
 from coterie.config.engine import AUTO, LOCAL, Engine
 from coterie.config.installed import require_package
-from coterie.engines.ray.cluster_probe import find_cluster, verify_access, with_token_auth
+from coterie.engines.ray.cluster_probe import find_cluster, verify_access
 from coterie.engines.ray.serve_replica import RunHost, ServeArguments
 from coterie.launch.inference.serve_settings import ServeSettings
 from coterie.launch.inference.servers.session import ServeSession

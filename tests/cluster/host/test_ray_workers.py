@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from coterie.engines.ray.remote_agents import PLACER_LOG_NAME, RESTART_DELAY_S, RayAgents
+from coterie.cluster.host.ray_workers import PLACER_LOG_NAME, RESTART_DELAY_S, RayWorkers
 
 
 def pipe_with(data: bytes) -> io.FileIO:
@@ -38,40 +38,40 @@ def events() -> list[tuple[str, dict[str, Any]]]:
 
 
 @pytest.fixture
-def agents(tmp_path: Path, events: list[tuple[str, dict[str, Any]]]) -> RayAgents:
+def agents(tmp_path: Path, events: list[tuple[str, dict[str, Any]]]) -> RayWorkers:
     (tmp_path / f"{PLACER_LOG_NAME}.log").write_text("a trace\nthe head is gone\n")
-    return RayAgents(
-        tmp_path, "192.0.2.7:7000", lambda event: events.append((event.kind, event.fields()))
-    )
+    return RayWorkers(tmp_path, lambda event: events.append((event.kind, event.fields())))
 
 
-def read_reports(agents: RayAgents, *reports: dict[str, Any], code: int | None = None) -> list[Any]:
+def read_reports(
+    agents: RayWorkers, *reports: dict[str, Any], code: int | None = None
+) -> list[Any]:
     agents.placer = Placer(*reports, code=code)  # type: ignore[assignment]
     return list(agents.reap(now_s=10.0, restart_after_s=1.0))
 
 
-def test_an_ended_agent_is_an_exit(agents: RayAgents) -> None:
+def test_an_ended_agent_is_an_exit(agents: RayWorkers) -> None:
     ended = {"kind": "ended", "member": "pi", "reason": "killed by signal 9", "num_starts": 2}
     (death,) = read_reports(agents, ended)
     assert (death.name, death.reason, death.num_starts) == ("pi", "killed by signal 9", 2)
 
 
 def test_an_agent_is_unreachable_until_it_is_placed_again(
-    agents: RayAgents,
+    agents: RayWorkers,
     events: list[Any],
 ) -> None:
     assert (
         read_reports(agents, {"kind": "unreachable", "member": "pi", "reason": "its node died"})
         == []
     )
-    assert agents.unreachable_agents == {"pi": ("its node died", 10.0)}
+    assert agents.unreachable == {"pi": ("its node died", 10.0)}
     read_reports(agents, {"kind": "placed", "member": "pi", "node": "f0", "pid": 7})
-    assert agents.unreachable_agents == {}
+    assert agents.unreachable == {}
     texts = [fields["text"] for _, fields in events]
     assert texts == ["pi cannot be reached: its node died", "pi on node f0"]
 
 
-def test_the_end_of_a_run_awaits_the_last_reports(agents: RayAgents, events: list[Any]) -> None:
+def test_the_end_of_a_run_awaits_the_last_reports(agents: RayWorkers, events: list[Any]) -> None:
     agents.cluster = "192.0.2.7:6379"
     agents.placer = Placer({"kind": "fatal", "text": "LR"}, {"kind": "checked", "silent": ["pi"]})
     agents.check_results()
@@ -79,7 +79,7 @@ def test_the_end_of_a_run_awaits_the_last_reports(agents: RayAgents, events: lis
     assert "no last report about pi" in events[0][1]["text"]
 
 
-def test_partial_lines_are_joined(agents: RayAgents, events: list[Any]) -> None:
+def test_partial_lines_are_joined(agents: RayWorkers, events: list[Any]) -> None:
     whole = json.dumps({"kind": "warning", "text": "no room"}).encode() + b"\n"
     for part in (whole[:9], whole[9:]):
         agents.placer = Placer()  # type: ignore[assignment]
@@ -89,10 +89,10 @@ def test_partial_lines_are_joined(agents: RayAgents, events: list[Any]) -> None:
 
 
 def test_a_placer_that_ends_is_restarted_after_a_delay(
-    agents: RayAgents, events: list[Any], monkeypatch: pytest.MonkeyPatch
+    agents: RayWorkers, events: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[str] = []
-    monkeypatch.setattr(agents, "start", lambda: started.append("placer"), raising=False)
+    monkeypatch.setattr(agents, "_start_placer", lambda: started.append("placer"))
     read_reports(agents, code=1)
     ((_, fields),) = events
     assert fields["text"].endswith("the head is gone. The agents continue.")
@@ -102,17 +102,17 @@ def test_a_placer_that_ends_is_restarted_after_a_delay(
     assert started == ["placer"]
 
 
-def test_a_cluster_that_was_never_reached_is_a_startup_error(agents: RayAgents) -> None:
+def test_a_cluster_that_was_never_reached_is_a_startup_error(agents: RayWorkers) -> None:
     read_reports(agents, code=1)
     assert "the head is gone" in agents.startup_error
 
 
-def test_a_cluster_that_was_reached_before_is_no_startup_error(agents: RayAgents) -> None:
+def test_a_cluster_that_was_reached_before_is_no_startup_error(agents: RayWorkers) -> None:
     read_reports(agents, {"kind": "connected", "cluster": "192.0.2.7:6379"}, code=1)
     assert agents.startup_error == ""
 
 
-def test_commands_are_sent_and_a_missing_placer_is_no_error(agents: RayAgents) -> None:
+def test_commands_are_sent_and_a_missing_placer_is_no_error(agents: RayWorkers) -> None:
     agents.placer = placer = Placer()  # type: ignore[assignment]
     agents.kill("pi")
     assert placer.stdin.getvalue() == b'{"kill": "pi"}\n'

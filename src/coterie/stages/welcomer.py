@@ -1,4 +1,4 @@
-"""Admits the machines that join a server or a split run with `coterie join`."""
+"""Welcomes the machines that join a server or a split run with `coterie join`."""
 
 from __future__ import annotations
 
@@ -10,49 +10,37 @@ from typing import Any
 
 from coterie.transport.connection.channels import CALLS
 from coterie.transport.connection.silence import PING_S
-from coterie.transport.control.admission import Admission
+from coterie.transport.control.admission import name_is_taken
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
-from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.messages import Goodbye, Hello, Welcome, WhoAreYou
-from coterie.transport.fetch.broker import FetchBroker
 
 POLL_S = 1.0
 # A restarted machine may be back before the pings have found its earlier connection dead.
 NAME_WAIT_S = 2 * PING_S + CALLS.local_unresponsive_s
 
 
-class ReplicaAdmission:
-    """Listens for joining machines in a thread, and admits those that have the key."""
+class Welcomer:
+    """Tells each machine that the host has admitted where it gets its calls.
+
+    It reads the control channel in a thread, because the event loop may be busy with a step.
+    """
 
     def __init__(
-        self,
-        listen: str,
-        keys: CoordinatorKeys,
-        welcome: Welcome,
-        call_address: str,
-        is_taken: Callable[[str], bool],
+        self, control: ControlServer, welcome: Welcome, is_taken: Callable[[str], bool]
     ) -> None:
-        self._control = ControlServer(listen, keys)
-        key = keys.join_key.agent_public
-        admission = Admission(frozenset({key}), own_key=key)
-        self.broker = FetchBroker(self._control.port_forwarder, keys, admission)
-        self._control.port_forwarder.forward_to_server(call_address)
-        self.endpoint = self._control.endpoint
-        self.local_fetch_endpoint = self.broker.address
+        self._control = control
         self._waiting: dict[bytes, tuple[str, float]] = {}  # name and deadline, by identity
         self._welcome = welcome
         self._is_taken = is_taken
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
-        self._thread = threading.Thread(target=self._run, name="admission", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="welcomer", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
-        """Stop admitting machines, and close the port."""
+        """Stop reading the control channel, which its host may then close."""
         self._wakeup_writer.close()
         self._thread.join()
-        self.broker.close()
-        self._control.close()
         self._wakeup_reader.close()
 
     def _run(self) -> None:
@@ -61,7 +49,7 @@ class ReplicaAdmission:
             self._control.wait(POLL_S, self._wakeup_reader)
             while (received := self._control.receive()) is not None:
                 self._on_message(*received)
-            self._admit_waiting()
+            self._welcome_waiting()
             is_open = self._wakeup_writer.fileno() >= 0
 
     def _on_message(self, identity: bytes, message: Any) -> None:
@@ -72,13 +60,12 @@ class ReplicaAdmission:
         elif not isinstance(message, Goodbye) and identity not in self._waiting:
             self._control.send(identity, WhoAreYou())
 
-    def _admit_waiting(self) -> None:
+    def _welcome_waiting(self) -> None:
         for identity, (name, deadline_s) in list(self._waiting.items()):
             if not self._is_taken(name):
                 self._control.send(identity, self._welcome)
             elif time.monotonic() < deadline_s:
                 continue
             else:
-                reason = f"An agent named {name} has already joined. Choose another --name."
-                self._control.refuse(identity, reason)
+                self._control.refuse(identity, name_is_taken(name))
             del self._waiting[identity]

@@ -1,4 +1,4 @@
-"""Supervises agents on a Ray cluster from the coordinator's process.
+"""Supervises workers on a Ray cluster from the host's process.
 
 A separate process, the placer, is the cluster's client. If it exits with the cluster, it is
 restarted and adopts the running agents.
@@ -7,6 +7,7 @@ restarted and adopts the running agents.
 from __future__ import annotations
 
 import json
+import math
 import os
 import subprocess
 import time
@@ -16,13 +17,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from coterie.engines.agent_supervisor import AgentExit, AgentSupervisor
-from coterie.engines.ray.cluster_probe import with_token_auth
+from coterie.cluster.host.supervisor import HostAddress, WorkerExit, WorkerSupervisor
 from coterie.machine.console.standard_streams import read_available
 from coterie.machine.processes.child_process import last_log_line, start_process
 from coterie.machine.processes.python_command import module_command
 from coterie.runs.log import events
+from coterie.transport.control.admission import OWN_KEY_FILE
 
+AUTH_MODE_VAR = "RAY_AUTH_MODE"
 PLACER_LOG_NAME = "ray"
 RESTART_DELAY_S = 5.0  # until a placer that ended is started again
 SHUTDOWN_TIMEOUT_S = 6.0
@@ -30,22 +32,36 @@ CHECK_TIMEOUT_S = 30.0
 POLL_S = 0.02
 
 
-@dataclass
-class RayAgents(AgentSupervisor):
-    """Sends commands to the placer, and passes its reports to the coordinator."""
+def with_token_auth(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment with Ray's usage statistics off, and tokens on by default.
 
-    run_folder: Path
-    endpoint: str
+    >>> with_token_auth({"RAY_AUTH_MODE": "disabled"})["RAY_AUTH_MODE"]
+    'disabled'
+    """
+    return {AUTH_MODE_VAR: "token", **env, "RAY_USAGE_STATS_ENABLED": "0"}
+
+
+@dataclass
+class RayWorkers(WorkerSupervisor):
+    """Sends commands to the placer, and passes its reports to the host."""
+
+    run_folder: Path  # It has the job file that the placer reads.
     log: events.Log
     offers_project: bool = True
+    endpoint: str = ""  # of the host
     placer: subprocess.Popen[bytes] | None = None
     restart_at_s: float = 0.0
     cluster: str = ""  # its address, once it was reached
     partial_line: bytes = b""
     is_checked: bool = False
 
-    def start(self) -> None:
-        """Start the placer, which starts the agents."""
+    def start(self, address: HostAddress) -> None:
+        """Start the placer, which adopts the agents that still run, and starts the others."""
+        address.own_key.write(self.run_folder / OWN_KEY_FILE)
+        self.endpoint = address.endpoint
+        self._start_placer()
+
+    def _start_placer(self) -> None:
         command = module_command("coterie.engines.ray", "place")
         arguments = [str(self.run_folder), self.endpoint, str(os.getpid())]
         arguments += ["project"] if self.offers_project else []
@@ -57,15 +73,11 @@ class RayAgents(AgentSupervisor):
             )  # fmt: skip
         self.partial_line = b""
 
-    def adopt(self, pids: Mapping[str, int]) -> None:
-        """Start the placer, which finds the agents that run on each node."""
-        self.start()
-
     def kill(self, name: str) -> None:
         """Kill an agent with signal 9, if its node can be reached."""
         self._send_command(kill=name)
 
-    def reap(self, now_s: float, restart_after_s: float) -> Iterator[AgentExit]:
+    def reap(self, now_s: float, restart_after_s: float) -> Iterator[WorkerExit]:
         """Yield the agents that have ended since the last call. The placer restarts them."""
         for line in self._read_lines():
             yield from self._handle_report(json.loads(line), now_s)
@@ -76,7 +88,7 @@ class RayAgents(AgentSupervisor):
             self.startup_error = "" if self.cluster else text
             self.log(events.RunWarning(text=f"{text} The agents continue."))
         elif self.placer is None and now_s >= self.restart_at_s:
-            self.start()
+            self._start_placer()
 
     def check_results(self) -> None:
         """Wait until the nodes have reported what the job has missed on them."""
@@ -107,17 +119,21 @@ class RayAgents(AgentSupervisor):
         except subprocess.TimeoutExpired:
             self.placer.kill()
             self.placer.wait()
+        self.placer = None
+        self.restart_at_s = math.inf
 
-    def _handle_report(self, report: Mapping[str, Any], now_s: float) -> Iterator[AgentExit]:
+    def _handle_report(self, report: Mapping[str, Any], now_s: float) -> Iterator[WorkerExit]:
         match report:
             case {"kind": "ended", "member": name, "reason": reason, "num_starts": count}:
-                self.unreachable_agents.pop(name, None)
-                yield AgentExit(name, reason, count, "the log on its node")
+                self.unreachable.pop(name, None)
+                ended = WorkerExit(name, reason, count, "the log on its node")
+                self.startup_error = self.startup_error or ended.start_failure
+                yield ended
             case {"kind": "unreachable", "member": name, "reason": reason}:
-                self.unreachable_agents[name] = reason, now_s
+                self.unreachable[name] = reason, now_s
                 self.log(events.Placed(text=f"{name} cannot be reached: {reason}"))
             case {"kind": "placed", "member": name, "node": node}:
-                self.unreachable_agents.pop(name, None)
+                self.unreachable.pop(name, None)
                 self.log(events.Placed(text=f"{name} on node {node}"))
             case {"kind": "connected", "cluster": cluster}:
                 self.cluster = cluster

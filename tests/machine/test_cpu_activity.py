@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from coterie.engines.processes.activity import ActivityMonitor, read_to_end
+from coterie.machine.processes.cpu_activity import ActivityMonitor, read_to_end
 
 
 def test_a_process_that_only_waits_shows_no_activity() -> None:

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
+from coterie.cluster.host.local_agents import LocalAgents
+from coterie.cluster.host.supervisor import HostAddress
 from coterie.config.job import CallableRef, Job, TaskSpec
-from coterie.engines.processes.local_processes import LocalAgents
 from coterie.machine.processes.child_process import kill_and_wait
 
 
@@ -32,7 +33,9 @@ def test_each_of_several_agents_sees_one_gpu(
         name="x", task=TaskSpec(**parts), optimizer=CallableRef(call="torch.optim:SGD"), batch=8,
         until={"epochs": 1.0}, agents={"local": num_agents},
     )  # fmt: skip
-    LocalAgents(job, tmp_path, "127.0.0.1:1", os.getpid(), gpus=("2", "3")).start()
+    agents = LocalAgents.of_job(job, tmp_path, os.getpid())
+    agents.gpus = ("2", "3")
+    agents.start(HostAddress("127.0.0.1:1", None))
     assert [env["CUDA_VISIBLE_DEVICES"] for env in environments] == seen
 
 

@@ -12,9 +12,10 @@ from typing import Any
 import psutil
 import pytest
 
+from coterie.cluster.host import local_agents
+from coterie.cluster.host.local_agents import LocalAgents
+from coterie.cluster.host.supervisor import HostAddress
 from coterie.config.job import CallableRef, Job, TaskSpec
-from coterie.engines.processes import local_processes
-from coterie.engines.processes.local_processes import AgentProcess, LocalAgents
 
 pytestmark = pytest.mark.processes
 READS = "import sys; print(sys.stdin.readline().strip(), flush=True)"
@@ -27,7 +28,9 @@ def agents(tmp_path: Path) -> LocalAgents:
         name="x", task=TaskSpec(**parts), optimizer=CallableRef(call="torch.optim:SGD"), batch=8,
         until={"epochs": 1.0}, agents={"local": 2, "spares": 1},
     )  # fmt: skip
-    return LocalAgents(job, tmp_path, "127.0.0.1:1", os.getpid())
+    agents = LocalAgents.of_job(job, tmp_path, os.getpid())
+    agents.address = HostAddress("127.0.0.1:1", None)
+    return agents
 
 
 @pytest.fixture
@@ -50,7 +53,7 @@ def test_a_spare_is_used_although_its_priority_cannot_be_raised(
 ) -> None:
     monkeypatch.setattr(psutil.Process, "nice", refuse)
     agents.spares = [spare]
-    assert agents._activate_spare(AgentProcess("agent-0", spare, None)) is spare
+    assert agents._activate_spare("agent-0") is spare
     assert spare.stdout.read() == b'["agent-0", 1.0]\n'
 
 
@@ -58,7 +61,7 @@ def test_a_spare_that_has_ended_is_skipped(agents: LocalAgents, spare: Any) -> N
     spare.kill()
     spare.wait()
     agents.spares = [spare]
-    assert agents._activate_spare(AgentProcess("agent-0", spare, None)) is None
+    assert agents._activate_spare("agent-0") is None
 
 
 @pytest.mark.parametrize("may", [True, False])
@@ -66,8 +69,8 @@ def test_the_priority_is_lowered_only_if_it_can_be_raised_again(
     agents: LocalAgents, spare: Any, monkeypatch: pytest.MonkeyPatch, may: bool
 ) -> None:
     priorities: list[tuple[int, int]] = []
-    monkeypatch.setattr(local_processes, "can_raise_priority", lambda: may)
+    monkeypatch.setattr(local_agents, "can_raise_priority", lambda: may)
     monkeypatch.setattr(psutil.Process, "nice", lambda p, level: priorities.append((p.pid, level)))
     monkeypatch.setattr(agents, "_start_command", lambda *_: spare)
     agents.ensure_spares()
-    assert priorities == ([(spare.pid, local_processes.LOWEST_PRIORITY)] if may else [])
+    assert priorities == ([(spare.pid, local_agents.LOWEST_PRIORITY)] if may else [])

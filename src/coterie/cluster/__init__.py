@@ -1,0 +1,1 @@
+"""Connects the machines of a run or a server, whatever they compute."""
