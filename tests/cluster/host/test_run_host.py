@@ -1,7 +1,7 @@
 """Rounds, ranks, split training and serving respond alike to the failures that a host handles."""
 
 import re
-import shutil
+import shlex
 import socket
 import time
 from contextlib import suppress
@@ -53,6 +53,7 @@ class Run:
     """A run on two local agents, which is slow until `finish` is called."""
 
     worker_name = "agent-1"
+    refusal = "key expired"
     host_module = "coordinator_process"
 
     def __init__(self, desk, *settings):
@@ -97,7 +98,7 @@ class Run:
         (self.desk.folder / "brake").unlink()
         finished = self.desk.finish(self.command)
         assert finished.code == 0, finished
-        assert not list(self.folder.glob("*.key"))
+        assert {key.name for key in self.folder.glob("*.key")} <= {"samples.key"}
         assert not self.desk.await_empty()
         self.check_result()
 
@@ -106,7 +107,8 @@ class Rounds(Run):
     def words(self, *more):
         job = self.desk.folder / "job.yaml"
         if not job.exists():
-            write_job(job.parent, agents={"local": 2, "use_all": True}, strategy="all-reduce")
+            agents = {"local": 2, "use_all": True}
+            write_job(job.parent, agents=agents, strategy="all-reduce", until={"epochs": 3})
         whole = "--set=task.blocks=null", "--set=task.stages=null"
         return "train", job, *whole, *self.options, *more
 
@@ -142,6 +144,7 @@ class Server:
     """A server with two local replicas. Its command is the host, so the user restarts it."""
 
     worker_name = "replica-1"
+    refusal = "Another run"
 
     def __init__(self, desk, *settings):
         self.desk = desk
@@ -153,8 +156,8 @@ class Server:
     def _start(self):
         options = "--replicas", 2, "--port", self.port, "--listen", self.endpoint
         self.command = self.desk.start("serve", self.folder, "--runs", self.desk.runs, *options)
-        printed = (re.search(r"--key (\S+)", line) for line in self.command.stderr)
-        self.key = self.desk.folder / next(filter(None, printed))[1]
+        printed = (re.search(r"--key (\S+)", line) for line in self.command.stdout)
+        (self.key,) = shlex.split(next(filter(None, printed))[1])
         self.await_work()
 
     def await_work(self):
@@ -177,7 +180,7 @@ class Server:
 
     def expired_key(self):
         """A server has no temporary key. Its key expires when it ends."""
-        earlier = shutil.copy(self.key, self.desk.folder / "earlier.key")
+        earlier = self.key
         self.finish()
         self._start()
         return earlier
@@ -234,7 +237,7 @@ def test_an_expired_key_is_refused(desk, mode):
     work = mode(desk, "agents.key_minutes=0.001")
     refused = join(work, work.expired_key(), "ann")
     assert refused.code != 0
-    assert re.search("key expired|refused this key|another run|Copy", refused.err), refused
+    assert work.refusal in refused.err
     work.finish()
 
 

@@ -1,4 +1,4 @@
-"""The coordinator's process, which connects a coordinator to sockets, clocks, agents and files.
+"""The coordinator's process, which connects a coordinator to its run host, a clock and files.
 
 It runs as `python -m coterie.launch.processes.coordinator_process RUN_FOLDER PID`, where PID is the
 user's command. Loads no torch.
@@ -42,8 +42,7 @@ from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
 from coterie.launch.processes.agent_connections import AgentConnections
 from coterie.launch.processes.script_exits import (
     ScriptExitWait,
-    show_late_output,
-    warn_of_late_errors,
+    report_late_output,
 )
 from coterie.launch.start.command_clock import command_age_s, group_age_s
 from coterie.launch.start.starting_point import read_first_weights
@@ -241,10 +240,7 @@ class CoordinatorProcess:
         if running:
             run.has_script_finished = False
             run.stop_reason = run.stop_reason or INTERRUPTED
-        for name in filter(run.has_final_weights, run.own_agents or ()):
-            if name == run.main_agent and not run.failure:
-                show_late_output(self._run_folder / f"{name}.log", self._recorder.log)
-            warn_of_late_errors(self._run_folder / f"{name}.log", self._recorder.log)
+        report_late_output(run, self._run_folder, self._recorder.log)
 
     def _await_delivery_check(self) -> None:
         """Let the local agents compare the delivered model with their own before they are ended."""

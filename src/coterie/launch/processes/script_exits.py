@@ -8,9 +8,11 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.user_scripts import output_events
 from coterie.planner.listing import format_names
 from coterie.runs.log.events import Log, RunWarning
+from coterie.runs.log.process_logs import LOG_SUFFIX
 from coterie.scripts.user_loop.output.script_output import (
     ENDED_LINE,
     RETURNED_LINE,
@@ -45,6 +47,15 @@ class ScriptExitWait:
             self.has_notified = True
             self.log(RunWarning(text=f"Waiting for {what}. Press Ctrl-C twice to end them."))
         return False
+
+
+def report_late_output(run: BaseRun, run_folder: Path, log: Log) -> None:
+    """Report what the scripts of local agents have printed and raised after the run had ended."""
+    for name in filter(run.has_final_weights, run.own_agents or ()):
+        agent_log = run_folder / f"{name}{LOG_SUFFIX}"
+        if name == run.main_agent and not run.failure:
+            show_late_output(agent_log, log)
+        warn_of_late_errors(agent_log, log)
 
 
 def show_late_output(agent_log: Path, log: Log) -> None:
