@@ -256,3 +256,10 @@ def test_batches_without_separate_inputs_are_refused() -> None:
     task = Supervised("t", named, [{"x": torch.ones(4)}], [{"x": torch.ones(4)}])
     with pytest.raises(JobError, match=refusal("pipeline/batch")):
         split_task_model(task, named(), ["body.2"])
+
+
+def test_a_model_with_batch_norm_over_features_can_be_split() -> None:
+    model = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3), nn.Linear(3, 2))
+    samples = [(torch.ones(4), 0), (torch.zeros(4), 1)]
+    task = Supervised("t", lambda: model, samples, samples)
+    assert len(split_task_model(task, model, ["2"])) == 2

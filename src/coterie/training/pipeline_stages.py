@@ -59,7 +59,7 @@ def split_model(model: nn.Module, cuts: Sequence[str], example: Any) -> tuple[St
 
 def split_task_model(task: IndexedTask, model: nn.Module, cuts: Sequence[str]) -> tuple[Stage, ...]:
     """Split a task's model into stages. Its batches must be pairs of inputs and targets."""
-    data = task.fetch([0]).data
+    data = task.fetch([0, 0]).data  # BatchNorm refuses a single sample.
     if isinstance(data, tuple | list) and len(data) == 2:
         return split_model(model, cuts, data[0])
     raise JobError(unsupported("pipeline/batch", f"found {type(data).__name__}"))
