@@ -25,7 +25,6 @@ from coterie.cli.output import (
     command_output,
     parse_overrides,
 )
-from coterie.cli.training.data_job import Objective
 from coterie.cli.training.objective_options import ObjectiveOptions
 from coterie.cli.training.train import (
     FederateFlags,
@@ -37,6 +36,7 @@ from coterie.cli.training.train import (
 from coterie.launch.display.joining import inviting_before_job
 from coterie.launch.display.screens import showing_run
 from coterie.launch.finetuning import Finetuning, write_job
+from coterie.launch.jobs.data_job import Objective
 from coterie.launch.jobs.finetune_settings import FinetuneSettings, parse_columns
 from coterie.launch.start.command_clock import timing_command
 from coterie.launch.start.early_imports import fork_server_for_options, split_standby

@@ -15,8 +15,9 @@ import typer
 
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import AsJson, Overrides, command_output
-from coterie.cli.training.data_job import TABLE_SUFFIXES, DataOptions
+from coterie.cli.training.data_options import DataOptions
 from coterie.errors import JobError
+from coterie.launch.jobs.data_job import TABLE_SUFFIXES
 from coterie.launch.jobs.job_file import job_name
 from coterie.machine.console.shell_commands import shell_words
 

@@ -35,7 +35,7 @@ from coterie.cli.output import (
     parse_overrides,
     reject_option,
 )
-from coterie.cli.training.data_job import DataOptions, write_data_job
+from coterie.cli.training.data_options import DataOptions
 from coterie.cli.training.named_files import with_named_files
 from coterie.cli.training.ray_options import RayOptions
 from coterie.cli.training.script_arguments import UpCommand as UpCommand
@@ -47,6 +47,7 @@ from coterie.launch.display.joining import (
     showing_how_to_join,
 )
 from coterie.launch.display.screens import showing_run
+from coterie.launch.jobs.data_job import write_data_job
 from coterie.launch.jobs.run_settings import RunSettings
 from coterie.launch.start.command_clock import timing_command
 from coterie.launch.start.early_imports import (

@@ -6,12 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
-import typer
-
-from coterie.cli.output import Encoding, WriteOutput
 from coterie.errors import JobError
+from coterie.launch.display.output import WriteOutput
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
 from coterie.machine.console.shell_commands import shell_words
 
@@ -52,112 +50,24 @@ class DateOrder(StrEnum):
 
 
 @dataclass(frozen=True)
-class DataOptions:
-    """The options that apply only when a command is given data instead of a job file."""
+class DataSettings:
+    """How to read data that is given instead of a job file. The commands declare the options."""
 
-    label: Annotated[
-        str,
-        typer.Option(
-            metavar="COLUMN",
-            help="The column to predict, of a table or of the table in a folder of images.",
-        ),
-    ] = ""
-    ignore: Annotated[
-        list[str] | None,
-        typer.Option(metavar="COLUMN", help="A column of a table to leave out. Can be repeated."),
-    ] = None
-    categorical: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="COLUMN",
-            help="A column to read as categories or text, not as numbers or dates. Can be "
-            "repeated.",
-        ),
-    ] = None
-    objective: Annotated[
-        Objective | None,
-        typer.Option(
-            metavar="KIND",
-            help="Whether to train a table for `classification` or `regression`. By default, text "
-            "and a few distinct whole numbers are classes.",
-        ),
-    ] = None
-    missing: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="MARK",
-            help="A further mark for a missing value in a table, such as `unknown` or `-999`. Can "
-            "be repeated.",
-        ),
-    ] = None
-    date_order: Annotated[
-        DateOrder | None,
-        typer.Option(
-            metavar="ORDER",
-            help="The order of day, month and year in a table's ambiguous dates: `dmy`, `mdy` or "
-            "`ymd`.",
-        ),
-    ] = None
-    encoding: Encoding = ""
-    model: Annotated[
-        str,
-        typer.Option(
-            metavar="NAME",
-            help="The Hub ID or folder of a model to fine-tune: an encoder such as BERT for the "
-            "texts of a table, or a transformers or timm model for images. For images, it can also "
-            "be your own `module:function`. The default is a small network.",
-        ),
-    ] = ""
-    validation: Annotated[
-        str,
-        typer.Option(
-            metavar="DATA",
-            help="A table or a folder of images to evaluate on, instead of a part of the data.",
-        ),
-    ] = ""
-    split_by_time: Annotated[
-        str,
-        typer.Option(
-            metavar="COLUMN", help="Hold out the latest rows, by this column of dates or numbers."
-        ),
-    ] = ""
-    split_by_group: Annotated[
-        str,
-        typer.Option(
-            metavar="COLUMN",
-            help="Hold out whole groups of rows, such as patients, that this column names.",
-        ),
-    ] = ""
-    forecast: Annotated[
-        int | None,
-        typer.Option(
-            metavar="HORIZON",
-            min=1,
-            help="Forecast the label this many time steps ahead, from its past values.",
-        ),
-    ] = None
-    series: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="COLUMN",
-            help="A column that tells the series of a forecast apart. Can be repeated.",
-        ),
-    ] = None
-    known: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="COLUMN",
-            help="An input of a forecast that is known in advance, such as a planned price. Can "
-            "be repeated.",
-        ),
-    ] = None
-    gaps: Annotated[
-        GapMeaning | None,
-        typer.Option(
-            metavar="MEANING",
-            help="Whether a date without a row means `zero` or `unknown` in a forecast.",
-        ),
-    ] = None
+    label: str = ""
+    ignore: list[str] | None = None
+    categorical: list[str] | None = None
+    objective: Objective | None = None
+    missing: list[str] | None = None
+    date_order: DateOrder | None = None
+    encoding: str = ""
+    model: str = ""
+    validation: str = ""
+    split_by_time: str = ""
+    split_by_group: str = ""
+    forecast: int | None = None
+    series: list[str] | None = None
+    known: list[str] | None = None
+    gaps: GapMeaning | None = None
 
     def is_data(self, source: DataSource) -> bool:
         """Check whether the arguments name data. Raise JobError for an option that does not fit."""
@@ -210,8 +120,8 @@ class DataOptions:
         """Whether `--model` is given, and is certainly not the user's own `module:function`."""
         return bool(self.model) and ":" not in self.model
 
-    def like_run(self, start: StartingPoint) -> DataOptions:
-        """Return the options that read data as a run has. Refuse those that would differ."""
+    def like_run(self, start: StartingPoint) -> DataSettings:
+        """Return the settings that read data as a run has. Refuse those that would differ."""
         from coterie.config.table_spec import TableSpec
         from coterie.data.features.column_cells import spelling
 
@@ -275,8 +185,10 @@ class DataOptions:
                     "A forecast predicts a number, and holds out the latest dates. Use it without "
                     "--objective classification, --model, --validation and --split-by-group."
                 )
-            roles = self.split_by_time, self.series or (), self.known or ()
-            forecast = ForecastOptions(self.forecast, *roles, self.gaps and self.gaps.value)
+            gaps = self.gaps and self.gaps.value
+            forecast = ForecastOptions(
+                self.forecast, self.split_by_time, self.series or (), self.known or (), gaps
+            )
             return forecast_job(data, root, self.label, self.ignore or (), forecast, schema)
         if self.series or self.known or self.gaps:
             raise JobError(
@@ -296,20 +208,19 @@ def _has_images(path: Path) -> bool:
 
 def write_data_job(
     data: DataSource,
-    options: DataOptions,
+    settings: DataSettings,
     overrides: Sequence[str],
     write_output: WriteOutput,
     start: StartingPoint | None = None,
 ) -> Path:
     """Write a job file for the data into the working directory, and return its path."""
     if start is None:
-        values, lines = options.job_values(data, Path(), overrides)
+        values, lines = settings.job_values(data, Path(), overrides)
     else:
         from coterie.launch.jobs.inherited_job import inherited_job
 
-        own, _ = options.like_run(start).job_values(
-            data, Path(), overrides, start.job and start.job.task
-        )
+        parent_task = start.job and start.job.task
+        own, _ = settings.like_run(start).job_values(data, Path(), overrides, parent_task)
         values, lines = inherited_job(own, start)
     path = write_numbered_job({"name": job_name(data), **values}, overrides)
     advice = f"To change it, edit the file and run: coterie train {shell_words(path)}"
