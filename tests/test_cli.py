@@ -703,9 +703,11 @@ class TestJoin:
         monkeypatch.setattr(
             parent_process.ProcessWatchdog, "start", lambda watch: calls.append("tied")
         )
-        monkeypatch.setattr("coterie.cli.machines.join._join_in_workspace", lambda *_: None)
         monkeypatch.setattr(
-            "coterie.cli.machines.join._check_access",
+            "coterie.launch.processes.joining_agent._join_in_workspace", lambda *_: None
+        )
+        monkeypatch.setattr(
+            "coterie.launch.processes.joining_agent._check_access",
             lambda *where: calls.append(where[0]) or where[2],
         )
         monkeypatch.setattr("coterie.agents.files.run_files.RunFiles", lambda *_: None)
@@ -768,8 +770,12 @@ class TestKey:
     def place(self, monkeypatch: pytest.MonkeyPatch) -> list[process.JoinSettings]:
         places: list[process.JoinSettings] = []
         monkeypatch.setattr(process, "main", lambda name, place, *_: places.append(place) or 0)
-        monkeypatch.setattr("coterie.cli.machines.join._join_in_workspace", lambda *_: None)
-        monkeypatch.setattr("coterie.cli.machines.join._check_access", lambda *where: where[2])
+        monkeypatch.setattr(
+            "coterie.launch.processes.joining_agent._join_in_workspace", lambda *_: None
+        )
+        monkeypatch.setattr(
+            "coterie.launch.processes.joining_agent._check_access", lambda *where: where[2]
+        )
         monkeypatch.setattr("coterie.agents.files.run_files.RunFiles", lambda *_: None)
         return places
 

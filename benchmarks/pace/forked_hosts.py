@@ -20,7 +20,8 @@ from coterie.machine.processes import fork_safety
 from tests.support import warm_start
 
 JOINER_IMPORTS = f"""
-from coterie.cli.machines.join import AGENT_MODULE, import_torch
+import coterie.cli
+from coterie.launch.processes.joining_agent import AGENT_MODULE, import_torch
 import_torch(AGENT_MODULE)
 import os, {WORKLOADS}
 os._exit(0)

@@ -162,8 +162,10 @@ def test_join_withholds_models_unless_an_option_allows_them(option, monkeypatch)
         seen.append((private_models.withholds_models(), settings.entry_points))
 
     monkeypatch.setattr("coterie.launch.processes.agent_process.main", main)
-    monkeypatch.setattr("coterie.cli.machines.join._join_in_workspace", lambda *_: None)
-    monkeypatch.setattr("coterie.cli.machines.join._check_access", lambda *args: "ann")
+    monkeypatch.setattr(
+        "coterie.launch.processes.joining_agent._join_in_workspace", lambda *_: None
+    )
+    monkeypatch.setattr("coterie.launch.processes.joining_agent._check_access", lambda *args: "ann")
     with FetchChannel() as channel:
         words = ["join", channel.endpoint, "--key", channel.keys.join_key.text(), option]
         assert CliRunner().invoke(app, words).exit_code == 0

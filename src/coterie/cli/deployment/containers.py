@@ -126,10 +126,3 @@ class RestartOptions:
             write_output(None, [f"{folder} has already finished, so nothing is trained. {remedy}"])
             exit_with_summary(summary, 0, write_output)
         return prepare_folder(folder)
-
-
-def is_listening(endpoint: str) -> bool:
-    """Return whether the host name resolves and its port accepts connections."""
-    from coterie.machine.network.addresses import dial
-
-    return dial({endpoint: endpoint})[endpoint]

@@ -9,13 +9,13 @@ import time
 from functools import cache, partial
 from pathlib import Path
 
-from coterie.cli.deployment.containers import is_listening
 from coterie.cli.machines.pairings import describe_pairing
 from coterie.errors import JoinError
 from coterie.launch.display.waiting import wait_until
 from coterie.launch.processes.stay import StayingMachine
 from coterie.machine.host import upgrade
 from coterie.machine.host.identity import machine_id
+from coterie.machine.network.addresses import is_listening
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.transport.connection.multicast import find_run
 from coterie.transport.control.keys import JoinKey

@@ -16,6 +16,7 @@ from coterie.machine.processes.fork_server import serve
 AGENT_MODULES = (
     "coterie.cli",
     "coterie.launch.processes.agent_process",
+    "coterie.launch.processes.joining_agent",
     "coterie.machine.limits.throttle",
     "numpy.random",
 )

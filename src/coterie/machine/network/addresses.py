@@ -247,6 +247,11 @@ def dial(endpoints: Mapping[str, str], timeout_s: float = TIMEOUT_S) -> dict[str
     return {name: seconds is not None for name, seconds in time_dials(endpoints, timeout_s).items()}
 
 
+def is_listening(endpoint: str) -> bool:
+    """Return whether the host name resolves and its port accepts connections."""
+    return dial({endpoint: endpoint})[endpoint]
+
+
 def time_dials(
     endpoints: Mapping[str, str], timeout_s: float = TIMEOUT_S
 ) -> dict[str, float | None]:
