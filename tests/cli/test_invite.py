@@ -71,7 +71,7 @@ def test_a_resumed_federation_invites_only_the_remaining_guests(desk):
 @pytest.mark.parametrize(
     ("command", "slow_part"),
     [
-        ("train rows.csv --label y", "cli.training.train.write_data_job"),
+        ("train rows.csv --label y", "launch.jobs.command_job.write_data_job"),
         ("finetune model rows.csv", "cli.training.finetune.write_job"),
         ("run script.py", "launch.start.choose_trainer.launch"),
     ],

@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from coterie.cli import app
-from coterie.cli.training import train
+from coterie.launch.jobs import command_job
 from coterie.launch.processes import preload
 from coterie.launch.start import early_imports
 from coterie.launch.start.early_imports import FORK_VARIABLE, fork_server
@@ -95,8 +95,8 @@ def test_all_machines_import_for_a_pretrained_model_while_its_job_is_written(
     announced = []
     monkeypatch.setattr(early_imports, "granted_cores", lambda: 2)
     monkeypatch.setattr(early_imports, "fork_server", record)
-    monkeypatch.setattr(train, "inviting_before_job", record)
-    monkeypatch.setattr(train, "write_data_job", lambda *_: sys.exit(3))
+    monkeypatch.setattr(command_job, "inviting_before_job", record)
+    monkeypatch.setattr(command_job, "write_data_job", lambda *_: sys.exit(3))
     result = CliRunner().invoke(app, ["train", str(tmp_path), "--model", model, "--invite"])
     assert result.exit_code == 3
     assert announced == [workload] * (2 if workload else 1)

@@ -86,7 +86,7 @@ class DeployOptions:
 
     def load_job(self, path: Path, args: Sequence[str]) -> Job:
         """Load a job file, or build the job that runs a script."""
-        from coterie.cli.training.train import load_job_or_script
+        from coterie.launch.jobs.command_job import load_job_or_script
 
         return load_job_or_script(path, args, self.overrides or ())
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
@@ -35,9 +33,10 @@ from coterie.cli.training.finetune import FinetuneOptions, finetune
 from coterie.errors import JobError
 
 if TYPE_CHECKING:
-    from coterie.config.job import Job
     from coterie.pool.queue import Entry, Queue, Submission
+    from coterie.pool.request_checks import SubmitSettings
     from coterie.pool.submission import Request
+    from coterie.pool.training_job import TrainingJob
 
 COMMANDS: dict[str, Callable[..., None]] = {
     "train": train.train,
@@ -54,7 +53,6 @@ REFUSED_OPTIONS = {
     *("--invite", "--dashboard", "--alone", "--dry-run", "--continue", "--keys", "--listen"),
     *("--ship", "--wait", "--device", "--ray-address", "--guests"),
 }
-MISPLACED_OPTIONS = {"--priority", "--after", "--sweep", "--time-limit"}
 
 
 @dataclass(frozen=True)
@@ -181,6 +179,31 @@ class SubmitOptions:
             if value
         ]
 
+    def settings(self, words: list[str], runs: Path) -> SubmitSettings:
+        """Return the settings with which this command line is queued."""
+        from coterie.pool.request_checks import SubmitSettings
+        from coterie.workspaces.consent import Consent
+
+        return SubmitSettings(
+            words=words,
+            runs=runs,
+            is_command=words[0] not in COMMANDS,
+            is_model_job=words[0] in MODEL_COMMANDS,
+            consent=Consent(
+                inputs=self.inputs or [], env=self.env or [], secrets=self.secret or []
+            ),
+            remember=self.remember,
+            min_devices=self.min_devices,
+            max_devices=self.max_devices,
+            on=self.on or [],
+            name=self.name,
+            best=self.best,
+            score_file=self.score_file,
+            has_sweep=bool(self.sweep),
+            is_resumable=self.resumable,
+            awaits_jobs=bool(self.after),
+        )
+
 
 class SubmitCommand(Command):
     """Accepts the options of `submit` among those of the job's command, but not after a script."""
@@ -256,6 +279,7 @@ def submit(
         from coterie.pool.overview import job_row
         from coterie.pool.queue import Queue, priority_of
         from coterie.pool.queue_checks import check_dependencies, check_not_queued, ordered_after
+        from coterie.pool.request_checks import checked_request
         from coterie.pool.submission import submit_training
 
         queue = Queue()
@@ -266,7 +290,7 @@ def submit(
         after = find_jobs(queue, options.after or ())
         check_dependencies(after)
         offered: list[str] = []
-        request = _request(words, given["runs"], options, queue, offered)
+        request = checked_request(options.settings(words, given["runs"]), queue, offered)
         if words[0] in MODEL_COMMANDS:
             submissions = [_model_job(given, options, request, queue)]
         elif options.sweep or options.trials:
@@ -277,9 +301,9 @@ def submit(
             settings = options_from(ServeOptions, given)
             submissions = [submit_server(given["source"], settings, request, queue)]
         else:
-            job, resumed, _ = _training_job(given, request, write_output)
-            check_not_queued(queue, resumed)
-            submissions = [submit_training(job, request, resumed)]
+            training = _training_job(given, request, write_output)
+            check_not_queued(queue, training.resumed)
+            submissions = [submit_training(training.job, request, training.resumed)]
         submissions = [each.model_copy(update=shared) for each in submissions]
         submissions = [ordered_after(each, after) for each in submissions]
         entries = queue.add(submissions, priority)
@@ -298,82 +322,6 @@ def _without_run(words: list[str]) -> list[str]:
     if words[0] == "coterie" and words[1:] and words[1] in COMMANDS.keys() - MODEL_COMMANDS:
         return words[1:]
     return words
-
-
-def _request(
-    words: list[str], runs: Path, options: SubmitOptions, queue: Queue, offered: list[str]
-) -> Request:
-    """Check the options before anything is written. `offered` later receives lines to print."""
-    from coterie.pool.queue_checks import check_pool_version, chosen_devices
-    from coterie.pool.refusals import check_command
-    from coterie.pool.submission import Request, describe_offer
-    from coterie.workspaces.consent import Consent
-
-    check_pool_version(queue)
-    chosen = chosen_devices(queue, options.on or [])
-    is_command = words[0] not in COMMANDS
-    consent = Consent(
-        inputs=options.inputs or [], env=options.env or [], secrets=options.secret or []
-    )
-    if words[0] in MODEL_COMMANDS and consent != Consent() and queue.is_on_ray():
-        raise JobError("A pool on Ray sends inputs and variables only for training. Remove them.")
-    if is_command and queue.is_on_ray():
-        from coterie.pool.on_ray import NO_COMMANDS
-
-        raise JobError(NO_COMMANDS)
-    if words[0] == "run" and queue.is_on_ray():
-        offered.append(
-            "A pool on Ray does not wait for a script's background processes and threads. If it "
-            "starts any, let it wait for them before it ends."
-        )
-    _check_effects(words[0], options)
-    if not Path(options.score_file).resolve().is_relative_to(Path.cwd()):
-        raise JobError("All trials would share that score file. Write it within this folder.")
-    consent = consent.with_usual() if options.remember else consent.with_remembered()
-    variables = consent.variables()
-    for name in consent.secrets:
-        if variables[name] in " ".join(words):
-            raise JobError(
-                f"The queue stores arguments. Let the job read the variable {name} instead."
-            )
-    if is_command:
-        check_command(words, awaits_jobs=bool(options.after))
-    with suppress(OSError):
-        if is_command and os.fstat(0).st_size:
-            offered.append("A job has no standard input. Redirect it within `sh -c` instead.")
-    if is_command and options.best and not options.sweep:
-        offered.append("warning: A command ignores --best. Add --sweep, or remove it.")
-    if is_command and (options.max_devices or 1) > (options.min_devices or 1):
-        offered.append(
-            "warning: A command gets only --min-devices devices. To give it more, raise that."
-        )
-    for name in sorted(MISPLACED_OPTIONS & {w.partition("=")[0] for w in words}):
-        offered.append(f"Your program gets {name}. If it is meant for the pool, put it first.")
-    if any(device.get("is_own") for device in chosen):
-        chosen = []  # The pool's own machine has everything that the job needs.
-    return Request(
-        words=words,
-        runs=runs,
-        min_devices=options.min_devices,
-        max_devices=options.max_devices,
-        score_file=options.score_file,
-        is_command=is_command,
-        is_resumable=options.resumable,
-        only_on=chosen,
-        awaits_jobs=bool(options.after),
-        consent=consent,
-        on_frozen=lambda job, frozen: offered.extend(describe_offer(job, frozen)),
-    )
-
-
-def _check_effects(command: str, options: SubmitOptions) -> None:
-    """Refuse the options that this kind of job would ignore."""
-    if options.resumable and command in COMMANDS:
-        raise JobError(f"The pool finds out whether `{command}` can resume. Remove --resumable.")
-    if command == "serve" and options.overrides():
-        raise JobError("A server has no --best, and takes --name after `serve`. Correct that.")
-    if options.score_file and not options.sweep:
-        raise JobError("--score-file ranks the trials of a sweep. Add --sweep, or remove it.")
 
 
 def _parse(context: typer.Context, words: Sequence[str]) -> dict[str, Any]:
@@ -402,45 +350,26 @@ def _parse(context: typer.Context, words: Sequence[str]) -> dict[str, Any]:
 
 def _training_job(
     given: Mapping[str, Any], request: Request, write_output: WriteOutput
-) -> tuple[Job, Path | None, int]:
-    """Return a command's job, the run that it resumes, and the examples that `finetune` counted."""
-    from coterie.config.job import load_job
-    from coterie.launch.finetuning import with_resumed_rate, write_job
-    from coterie.launch.start.choose_trainer import script_job
+) -> TrainingJob:
+    """Turn the parameters of a training command or of another program into its job."""
+    from coterie.pool import training_job
     from coterie.pool.submission import command_job
-    from coterie.runs.folder.job_runs import JobRuns
 
     if request.is_command:
-        return command_job(request.words, given["changed_keys"]), None, 0
-    command = request.words[0]
-    num_train = 0
-    if command == "finetune":
-        settings = options_from(FinetuneOptions, given).settings()
-        path, prepared = write_job(
-            given["model"], given["data"], settings, request.runs, write_output
+        return training_job.TrainingJob(command_job(request.words, given["changed_keys"]))
+    if request.words[0] == "train":
+        settings = options_from(train.TrainOptions, given).train_settings()
+        return training_job.from_train(given["paths"], settings, request.runs, write_output)
+    if request.words[0] == "finetune":
+        options = options_from(FinetuneOptions, given)
+        start = options.start_settings()
+        return training_job.from_finetune(
+            given["model"], given["data"], options.settings(), start, request.runs, write_output
         )
-        job = load_job(path)
-        num_train = prepared.num_train
-    elif command == "train":
-        options = options_from(train.TrainOptions, given)
-        overrides = [*options.overrides(), *parse_overrides(given["changed_keys"] or ())]
-        with ExitStack() as stack:
-            paths = given["paths"]
-            job, path = train.load_job_or_data(
-                paths, options, overrides, write_output, stack, request.runs
-            )
-    else:
-        run_options = options_from(train.ScriptRunOptions, given)
-        overrides = [*run_options.overrides(), *parse_overrides(given["changed_keys"] or ())]
-        path = Path(given["words"][0])
-        job = script_job(path, given["words"][1:], {}, overrides)
-        job = run_options.with_start(job, request.runs)
-    own = JobRuns(job, path, request.runs, is_generated=command == "finetune")
-    resumed = own.resume_path(given["resume"], given["resume_from"])
-    if command != "finetune":
-        return own.recorded(resumed), resumed, num_train
-    job = own.recorded(resumed, settings.is_named)
-    return with_resumed_rate(job, settings, resumed), resumed, num_train
+    run_options = options_from(train.ScriptRunOptions, given)
+    overrides = [*run_options.overrides(), *parse_overrides(given["changed_keys"] or ())]
+    start = run_options.start_settings()
+    return training_job.from_run(given["words"], overrides, start, request.runs)
 
 
 def _sweep(
@@ -462,11 +391,10 @@ def _sweep(
         for axis in space.axes:
             if axis.key.startswith("until."):
                 changed_keys.append(f"{axis.key}={axis.values[0]}")
-    job, _, num_train = _training_job(
-        {**given, "changed_keys": changed_keys}, request, write_output
-    )
-    space.num_train = 0 if has_own_schedule else num_train
-    submissions = submit_sweep(job, space, request, {e.submission.sweep for e in queue.entries()})
+    training = _training_job({**given, "changed_keys": changed_keys}, request, write_output)
+    space.num_train = 0 if has_own_schedule else training.num_train
+    taken_names = {entry.submission.sweep for entry in queue.entries()}
+    submissions = submit_sweep(training.job, space, request, taken_names)
     if space.num_searched:
         write_output(None, [f"The search tries {axis.describe()}." for axis in space.axes])
     return [each.model_copy(update={"sweep_alias": options.name}) for each in submissions]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
@@ -41,13 +41,11 @@ from coterie.cli.training.ray_options import RayOptions
 from coterie.cli.training.script_arguments import UpCommand as UpCommand
 from coterie.errors import JobError
 from coterie.launch.display.joining import (
-    inviting_before_job,
     inviting_before_run,
     mention_idle_machines,
     showing_how_to_join,
 )
 from coterie.launch.display.screens import showing_run
-from coterie.launch.jobs.data_job import write_data_job
 from coterie.launch.jobs.run_settings import RunSettings
 from coterie.launch.start.command_clock import timing_command
 from coterie.launch.start.early_imports import (
@@ -66,7 +64,7 @@ from coterie.tracebacks import split_traceback
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
-    from coterie.launch.start.starting_point import StartingPoint
+    from coterie.launch.jobs.command_job import StartSettings, TrainSettings
 
 # Options after the script belong to the script.
 RUN_SETTINGS = {"allow_interspersed_args": False, "ignore_unknown_options": True}
@@ -106,22 +104,11 @@ class StartOptions(RestartOptions):
     ] = None
     start_from: StartFrom = None
 
-    def starting_point(self, runs: Path) -> StartingPoint | None:
-        """Find the run that --from names."""
-        if not self.start_from:
-            return None
-        from coterie.launch.start.starting_point import StartingPoint
+    def start_settings(self) -> StartSettings:
+        """Return the settings that choose an earlier run."""
+        from coterie.launch.jobs.command_job import StartSettings
 
-        if self.resume or self.resume_from:
-            raise JobError(
-                "--from starts a new run, so it cannot resume one. Use one of the options."
-            )
-        return StartingPoint.find(self.start_from, runs)
-
-    def with_start(self, job: Job, runs: Path) -> Job:
-        """Return the job with its `start_from` set from --from."""
-        start = self.starting_point(runs)
-        return job.model_copy(update={"start_from": start.path}) if start else job
+        return StartSettings(self.resume, self.resume_from, self.continues, self.start_from)
 
     def check_device(self, job: Job) -> None:
         """Raise JobError if `--device` would not reach the job's agents."""
@@ -297,6 +284,21 @@ class TrainOptions(LearnOptions, DataOptions):
     ] = False
     changed_keys: EngineOverrides = None
 
+    def train_settings(self) -> TrainSettings:
+        """Return the settings with which the job is loaded or written."""
+        from coterie.launch.jobs.command_job import TrainSettings
+
+        own_keys = self.overrides()
+        changed_keys = parse_overrides(self.changed_keys or ())
+        return TrainSettings(
+            data=self,
+            start=self.start_settings(),
+            overrides=[*own_keys, *changed_keys],
+            invite=bool(self.invite),
+            listen=self.listen,
+            changed_keys=changed_keys,
+        )
+
 
 @outliving_terminal()
 @expand_options(TrainOptions)
@@ -327,7 +329,10 @@ def train(
         coterie train people.csv --from people --lr 0.0005
     """
     with command_output(as_json) as write_output, timing_command(), ExitStack() as stack:
-        overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
+        from coterie.launch.jobs.command_job import load_job_or_data
+
+        settings = options.train_settings()
+        overrides = settings.overrides
         use_device(options.device)
         if options.dry_run:
             options.check_dry_run()
@@ -336,9 +341,11 @@ def train(
             stack.enter_context(early)
         else:
             stack.enter_context(fork_server_for_file(paths[0], overrides))
-        job, path = load_job_or_data(paths, options, overrides, write_output, stack, runs)
+        job, path = load_job_or_data(paths, settings, write_output, stack, runs)
         if options.dry_run:
-            lines, extent = _try_job(job)
+            from coterie.launch.start.dry_run import try_job
+
+            lines, extent = try_job(job)
             write_output({"job": str(path)}, [*lines, f"{path} is valid. {extent}"])
             return
         job = options.with_keys(job)
@@ -347,55 +354,6 @@ def train(
         job = options.settings().with_earlier_invitation(job, resume_path, overrides)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(job, runs, resume_path, screen, write_output, invite=options.invite)
-
-
-def _try_job(job: Job) -> tuple[list[str], str]:
-    """Make the checks with which a run starts. Return their lines, and how far they went."""
-    from coterie.config.language_model import LanguageModelSpec
-    from coterie.config.task_specs import SeparateSpec
-    from coterie.launch.start.choose_trainer import check_launch
-    from coterie.tasks.learning_check import check_learning
-    from coterie.training.job_setup import setup_from_job
-
-    job, _, _ = check_launch(job, None)
-    if job.script or isinstance(job.task, LanguageModelSpec | SeparateSpec):
-        return [], "Its model and data have not been tried."
-    lines = check_learning(setup_from_job(job, "cpu").task)
-    return lines, "Its loss can be computed on the first samples."
-
-
-def load_job_or_data(
-    paths: Sequence[Path],
-    options: TrainOptions,
-    overrides: Sequence[str],
-    write_output: WriteOutput,
-    stack: ExitStack,
-    runs: Path,
-) -> tuple[Job, Path]:
-    """Return the job and its file, which is written first if the paths name data."""
-    from coterie.config.job import load_job
-    from coterie.data.files.sources import DataSource
-
-    start = options.starting_point(runs)
-    data = DataSource.of(paths)
-    if not options.is_data(data):
-        return options.with_start(load_job(paths[0], overrides), runs), paths[0]
-    if options.resume or options.resume_from or options.continues:
-        raise JobError(
-            f"A run is resumed from its job file, not from {data}. Name the job file that the "
-            "first command wrote, as in: coterie train NAME.yaml --resume"
-        )
-    if options.invite:
-        workload = "pretrained" if options.has_pretrained_model else ""
-        changed_keys = parse_overrides(options.changed_keys or ())
-        stack.enter_context(
-            inviting_before_job(options.listen, changed_keys, write_output, workload)
-        )
-    from coterie.data.tables.kept_tables import keeping_tables
-
-    stack.enter_context(keeping_tables())
-    path = write_data_job(data, options, overrides, write_output, start)
-    return load_job(path), path
 
 
 def choose_run(
@@ -409,7 +367,7 @@ def choose_run(
     from coterie.runs.folder.job_runs import JobRuns
 
     options.check_device(job)
-    own = JobRuns(options.with_start(job, runs), file, runs)
+    own = JobRuns(options.start_settings().with_start(job, runs), file, runs)
     path = own.resume_path(options.resume, options.resume_from)
     path = options.resume_or_exit(own, path, write_output)
     return own.recorded(path), path
@@ -573,21 +531,6 @@ class OpenRunOptions(ScriptOptions):
     def overrides(self) -> list[str]:
         return [*super().overrides(), *parse_overrides([self.engine] if self.engine else [])]
 
-    def agent_keys(self) -> list[str]:
-        """Return the keys that these options set, which a resumed run does not inherit."""
-        is_set = {"remote": self.wait > 1, "ship": self.ship, "key_minutes": self.key_minutes}
-        return [f"agents.{key}" for key, value in is_set.items() if value]
-
-    def agent_settings(self, agents: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the job's `agents` section with these options applied."""
-        remote = max(agents["remote"], self.wait)
-        ship = agents["ship"] or self.ship
-        if self.key_minutes is not None:
-            agents = {**agents, "key_minutes": self.key_minutes}
-        if self.agents == 0:
-            agents = {**agents, "local": 0, "speeds": None, "spares": 0}
-        return {**agents, "remote": remote, "ship": ship}
-
 
 @outliving_terminal()
 @expand_options(OpenRunOptions)
@@ -616,7 +559,8 @@ def up(
         coterie up train.py --epochs 10
     """
     with command_output(as_json) as write_output:
-        from coterie.launch.jobs.open_job import is_overridden
+        from coterie.launch.jobs.command_job import load_job_or_script
+        from coterie.launch.jobs.open_job import OpenSettings, is_overridden
 
         use_device(options.device)
         # A job with no local agents is invalid until its remote agents have been added.
@@ -625,13 +569,21 @@ def up(
         job = load_job_or_script(path, args or (), all_overrides)
         if is_overridden("listen", all_overrides) and host_of(job.listen) in LOOPBACK_HOSTS:
             options = replace(options, listen=options.listen or job.listen)
-        job = _open_to_others(job, options, str(path))
+        opening = OpenSettings(
+            listen=options.listen,
+            invite=bool(options.invite),
+            has_local_agents=options.agents != 0,
+            wait=options.wait,
+            ship=options.ship,
+            key_minutes=options.key_minutes,
+        )
+        job = opening.open(options.with_keys(job), str(path))
         settings = options.settings()
         if options.invite:
             job = settings.with_invitation(job, [*all_overrides, f"listen={job.listen}"])
         job, resume_path = choose_run(job, path, runs, options, write_output)
         job = settings.with_earlier_invitation(
-            job, resume_path, [*all_overrides, *options.agent_keys()]
+            job, resume_path, [*all_overrides, *opening.agent_keys()]
         )
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         if options.continues and is_pod_command():
@@ -639,37 +591,6 @@ def up(
 
             screen = ending_failed_starts(screen)
         run_job(job, runs, resume_path, screen, write_output, invite=options.invite)
-
-
-def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]) -> Job:
-    """Load a job file, or build the job that runs a script."""
-    if path.suffix == ".py":
-        from coterie.launch.jobs.open_job import ONE_DAY_S
-        from coterie.launch.start.choose_trainer import script_job
-
-        return script_job(path, args, {}, (f"agents.join_timeout_s={ONE_DAY_S}", *overrides))
-    if args:
-        raise JobError(
-            f"The job file {path} takes no arguments, but got {' '.join(args)}. Only scripts "
-            "take arguments."
-        )
-    from coterie.config.job import load_job
-
-    return load_job(path, overrides)
-
-
-def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
-    """Return the job with remote agents and an address that they can reach."""
-    from coterie.config.job import parse_job
-    from coterie.launch.jobs.open_job import ONE_DAY_S, inviting_address, reachable_address
-
-    job_data = options.with_keys(job).model_dump(by_alias=True)
-    agents = options.agent_settings(job_data["agents"]) | {"invited": None}
-    if "join_timeout_s" not in job.agents.model_fields_set:
-        agents["join_timeout_s"] = ONE_DAY_S
-    default_address = inviting_address if options.invite else reachable_address
-    listen_address = options.listen or default_address(job.listen)
-    return parse_job({**job_data, "listen": listen_address, "agents": agents}, source)
 
 
 @dataclass(frozen=True)
@@ -704,8 +625,11 @@ def federate(
         coterie federate job.yaml --invite
     """
     with command_output(as_json) as write_output:
+        from coterie.launch.jobs.command_job import load_federated_job
+
         use_device(options.device)
-        job = options.with_keys(_load_job(path, options))
+        job = load_federated_job(path, options.changed_keys or [], options.invite, options.simulate)
+        job = options.with_keys(job)
         job, resume = choose_run(job, path, runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         federate_and_exit(job, options, runs, resume, screen, write_output)
@@ -736,26 +660,3 @@ def federate_and_exit(
             command += f" --set {shell_words(f'listen={job.listen}')}"
         write_output(None, [f"to resume: {command}"])
     exit_with_summary(result.summary, result.exit_code, write_output)
-
-
-def _load_job(path: Path, options: FederateFlags) -> Job:
-    """Load the job, and run the checks that do not need torch."""
-    from coterie.config.installed import check_installed
-    from coterie.config.job import load_job
-    from coterie.config.named_code import check_named_code
-    from coterie.launch.jobs.open_job import inviting_job
-
-    if options.invite and options.simulate:
-        raise JobError("--simulate has no real guests to invite. Remove --invite or --simulate.")
-    overrides = options.changed_keys or []
-    job = load_job(path, overrides)
-    if job.federation is None:
-        raise JobError(
-            f"{path} has no `federation` key. Add one, such as `federation: {{guests: 3}}`, or "
-            "use coterie train."
-        )
-    check_named_code(job)
-    check_installed(job)
-    if options.invite:
-        return inviting_job(job, overrides)
-    return job

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from coterie.config.job import Job, parse_job
@@ -26,6 +27,40 @@ INVITATION_KEYS = (
     *("agents.start_early", "agents.share_evaluation"),
     *("engine.inputs", "engine.env", "engine.secrets"),
 )
+
+
+@dataclass(frozen=True)
+class OpenSettings:
+    """How `coterie up` opens a job to other machines."""
+
+    listen: str
+    invite: bool
+    has_local_agents: bool
+    wait: int  # the number of remote agents with which training starts
+    ship: bool
+    key_minutes: float | None
+
+    def agent_keys(self) -> list[str]:
+        """Return the keys that these settings set, which a resumed run does not inherit."""
+        is_set = {"remote": self.wait > 1, "ship": self.ship, "key_minutes": self.key_minutes}
+        return [f"agents.{key}" for key, value in is_set.items() if value]
+
+    def open(self, job: Job, source: str) -> Job:
+        """Return the job with remote agents and an address that they can reach."""
+        data = job.model_dump(by_alias=True)
+        agents = data["agents"]
+        agents["remote"] = max(agents["remote"], self.wait)
+        agents["ship"] = agents["ship"] or self.ship
+        agents["invited"] = None
+        if self.key_minutes is not None:
+            agents["key_minutes"] = self.key_minutes
+        if not self.has_local_agents:
+            agents |= {"local": 0, "speeds": None, "spares": 0}
+        if "join_timeout_s" not in job.agents.model_fields_set:
+            agents["join_timeout_s"] = ONE_DAY_S
+        default_address = inviting_address if self.invite else reachable_address
+        data["listen"] = self.listen or default_address(job.listen)
+        return parse_job(data, source)
 
 
 def is_overridden(key: str, overrides: Sequence[str]) -> bool:
