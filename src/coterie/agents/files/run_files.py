@@ -33,6 +33,7 @@ class RunFiles(ExitStack):
         self._models = self.enter_context(closing(ModelReceiver(self._client)))
         self._runs = runs
         self._is_keeping = False
+        self.has_failed = False  # An agent that has failed leaves without waiting for transfers.
         self.enter_context(models_from(self._models.find))
         redirect_from_pretrained()
         self._models.prefetch(root)
@@ -50,4 +51,8 @@ class RunFiles(ExitStack):
             return BackupCopy(self._client, self._models, accepted, folder)
 
         keeper = BackupKeeper(self._client, open_copy)
-        self.push(lambda kind, error, traceback: keeper.close(waits=error is None))
+
+        def close_keeper(kind: object, error: BaseException | None, traceback: object) -> None:
+            keeper.close(waits=error is None and not self.has_failed)
+
+        self.push(close_keeper)

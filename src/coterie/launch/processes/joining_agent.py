@@ -91,7 +91,10 @@ def join_as_agent(
             command=command,
             entry_points=tuple(settings.only or ()),
         )
-        return agent.main(agent_name, join_settings, settings.threads, rest_s)
+        exit_code = agent.main(agent_name, join_settings, settings.threads, rest_s)
+        if files is not None:
+            files.has_failed = bool(exit_code)
+    return exit_code
 
 
 def join_with_gpus(
