@@ -42,6 +42,12 @@ def submit_server(
         raise JobError(
             f"{source.name} has no weights yet. Submit the server once it has saved some."
         )
+    is_language_model = source.is_huggingface or isinstance(source.spec, LanguageModelSpec)
+    if settings.agents is not None and not is_language_model:
+        raise JobError(
+            f"--agents splits a language model, which {source.name} is not. Remove --agents, and "
+            "use --min-replicas for several copies or --stages for a pipeline."
+        )
     if source.job:
         source = replace(source, job=source.job.model_copy(update={"root": source.root}))
     name = FOLDER_PREFIX + (settings.name or source.name)
@@ -49,7 +55,7 @@ def submit_server(
     values = {
         "after": after,
         "inference": dump_settings(sources, settings, ServeSettings),
-        "is_language_model": source.is_huggingface or isinstance(source.spec, LanguageModelSpec),
+        "is_language_model": is_language_model,
         "http_port": settings.port,
         "grpc_port": settings.grpc_port,
     }

@@ -50,6 +50,9 @@ def _serve(submission: Submission, listen: str, keys: Path) -> None:
     settings = replace(
         settings, replicas=0, listen=listen, keys=keys, log_to=Path(submission.run_folder)
     )
+    if settings.agents is not None:
+        # The job has asked the pool for that many devices. Unlike None, 0 still splits the model.
+        settings = replace(settings, agents=0)
     if submission.root:
         settings = replace(settings, ship=True, code_root=Path(submission.root))
     serve(sources, settings, write_lines)

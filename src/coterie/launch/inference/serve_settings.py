@@ -109,9 +109,6 @@ class ServeSettings(ReplicaSettings):
             raise JobError("With --replicas 0, other machines must join. Add --listen or --invite.")
         if self.draft and not (self.replicas or self.has_agents or self.bits or self.stages):
             raise JobError("Replicas that join use no draft model. Remove --draft or --replicas 0.")
-        num_local = self.replicas if self.agents is None else self.agents
-        if self.code_root and num_local:
-            raise JobError("A queued server has only the pool's devices. Remove --agents.")
         super().check()
         if self.engine == "ray":
             self._check_ray()
