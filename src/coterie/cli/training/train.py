@@ -36,7 +36,6 @@ from coterie.cli.output import (
     reject_option,
 )
 from coterie.cli.training.data_options import DataOptions
-from coterie.cli.training.named_files import with_named_files
 from coterie.cli.training.ray_options import RayOptions
 from coterie.cli.training.script_arguments import UpCommand as UpCommand
 from coterie.errors import JobError
@@ -493,6 +492,8 @@ def run(
         job, resume_path = choose_run(job, Path(words[0]), runs, options, write_output)
         job = options.settings().with_earlier_invitation(job, resume_path, overrides)
         if resume_path is None:
+            from coterie.cli.training.named_files import with_named_files
+
             job = with_named_files(job, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(job, runs, resume_path, screen, write_output, invite=options.invite)
