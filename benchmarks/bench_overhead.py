@@ -121,8 +121,8 @@ class NullChannel:
     """A control channel that pays for encoding each message and then drops it."""
 
     def __init__(self) -> None:
-        from coterie.transport.control.channel import Inbox
-        from coterie.transport.control.encoding import encode
+        from coterie.cluster.transport.control.channel import Inbox
+        from coterie.cluster.transport.control.encoding import encode
 
         self.inbox, self.send = Inbox(), encode
 
@@ -139,7 +139,7 @@ def timed(turn: Turn, arm: str, num_steps: int) -> Iterator[None]:
 
 def coordinator_messages(contact: str, size: str, num_steps: int, role: str) -> Iterator[Any]:
     """Play the coordinator: run and print one turn of all arms for each line on stdin."""
-    from coterie.transport.control.messages import Block, Membership, Stop
+    from coterie.cluster.transport.control.messages import Block, Membership, Stop
 
     members, contacts = tuple(f"agent-{rank}" for rank in range(NUM_RANKS)), [None] * NUM_RANKS
     dist.all_gather_object(contacts, contact)
@@ -171,12 +171,16 @@ def coordinator_messages(contact: str, size: str, num_steps: int, role: str) -> 
 
 def run_worker(size: str, num_steps: int, role: str) -> None:
     """Run Coterie's worker on the messages of `coordinator_messages`."""
-    from coterie.agents.group.worker import Worker
-    from coterie.agents.runtime import effects
-    from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
+    from coterie.cluster.transport.control.keys import CoordinatorKeys
+    from coterie.rounds.agents.group.worker import Worker
+    from coterie.rounds.agents.runtime import effects
+    from coterie.rounds.agents.runtime.executor import (
+        AgentEffectExecutor,
+        AgentTransports,
+        run_effects,
+    )
     from coterie.tasks.supervised import Supervised
     from coterie.training.learner import LearnerSetup, ModelLearner
-    from coterie.transport.control.keys import CoordinatorKeys
 
     task = Supervised("overhead", lambda: network(size), samples(size), samples(size, 2), loss)
     lr = shakespeare.LEARNING_RATE

@@ -22,6 +22,7 @@ from typer.testing import CliRunner
 from coterie import cli, errors
 from coterie.cli import app
 from coterie.cli.training import init as examples
+from coterie.cluster.transport.control.keys import CoordinatorKeys
 from coterie.config.cluster import JobStepCost
 from coterie.config.job import Job
 from coterie.engines.simulation import plan_and_simulate
@@ -34,7 +35,6 @@ from coterie.machine.processes import parent_process
 from coterie.monitor import screen
 from coterie.runs.checkpoints.checkpoint import save
 from coterie.runs.folder.run_lock import exclusive_use
-from coterie.transport.control.keys import CoordinatorKeys
 from tests.support.refusals import refusal
 
 ROOT = Path(__file__).parents[1]
@@ -710,7 +710,7 @@ class TestJoin:
             "coterie.launch.processes.joining_agent._check_access",
             lambda *where: calls.append(where[0]) or where[2],
         )
-        monkeypatch.setattr("coterie.agents.files.run_files.RunFiles", lambda *_: None)
+        monkeypatch.setattr("coterie.cluster.received.run_files.RunFiles", lambda *_: None)
         return calls
 
     def test_the_default_name_is_the_machines(self, calls: list[Any]) -> None:
@@ -776,7 +776,7 @@ class TestKey:
         monkeypatch.setattr(
             "coterie.launch.processes.joining_agent._check_access", lambda *where: where[2]
         )
-        monkeypatch.setattr("coterie.agents.files.run_files.RunFiles", lambda *_: None)
+        monkeypatch.setattr("coterie.cluster.received.run_files.RunFiles", lambda *_: None)
         return places
 
     def test_is_a_file_or_its_text_or_read_from_the_terminal(

@@ -44,7 +44,7 @@ jobs:
           python -m pytest
           tests/machine/test_addresses.py
           tests/machine/test_interfaces.py
-          tests/transport/control/test_diagnosis.py
+          tests/cluster/transport/control/test_diagnosis.py
           tests/e2e/test_other_systems.py
       # The runner's virtual GPU may not work, so its result is only reported.
       - if: ${{ runner.os == 'macOS' && !cancelled() }}

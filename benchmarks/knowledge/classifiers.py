@@ -32,8 +32,8 @@ from benchmarks.common.report import Results, Row, make_parser, print_table, pro
 from benchmarks.knowledge.analysis import Curve, sooner
 from benchmarks.knowledge.race import WIDTH, rectified_trunk
 from coterie.config.job import parse_job
-from coterie.coordinator.state.base_run import Outbox
 from coterie.launch.in_process.separate_tasks import SeparateTasksEngine
+from coterie.rounds.coordinator.state.base_run import Outbox
 from coterie.runs.checkpoints.best_weights import best_file
 from coterie.tasks.digits import accuracy
 from coterie.tasks.supervised import Supervised
@@ -48,8 +48,8 @@ LEARNING_RATE = 3e-3
 SLOW_RATE = 1e-3  # which the baselines of related tasks also try
 RELATED = ("alphabets", "digits")
 SIDES = {"plain": None, "prototypes": {"method": "auto", "groups": "none"}, "defaults": {}}
-TRAINS_PROTOTYPES = "coterie.agents.separate.prototype_student.PrototypeStudent.uses_prototypes"
-SCORE_INTERVAL = "coterie.agents.separate.agent.SCORE_INTERVAL_S"
+TRAINS_PROTOTYPES = "coterie.separate.agents.prototype_student.PrototypeStudent.uses_prototypes"
+SCORE_INTERVAL = "coterie.separate.agents.agent.SCORE_INTERVAL_S"
 
 Family = dict[str, data.Split]
 

@@ -24,9 +24,9 @@ import torch
 from benchmarks.network.commands import ROUND_TRIP_S
 from benchmarks.network.faults import MBIT
 from benchmarks.testbed import Host, IsolatedBed, isolated_bed, round_trip_s
+from coterie.cluster.transport.control.channel import Inbox
+from coterie.cluster.transport.data.process_group import PeerToPeerTransport
 from coterie.errors import Aborted
-from coterie.transport.control.channel import Inbox
-from coterie.transport.data.process_group import PeerToPeerTransport
 
 MAX_HOSTS = 8  # Linux has room for only 1,024 neighbours in all its namespaces.
 MAX_OPEN_FILES = 1024

@@ -25,9 +25,9 @@ from typing import Any
 
 from benchmarks.common.report import Results, make_parser, print_table, progress
 from coterie.config.job import load_job
-from coterie.coordinator.rounds.schedule import LEDGER_INTERVAL_S
-from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.launch.processes.coordinator_process import UNREPLAYED_KINDS, create_coordinator
+from coterie.rounds.coordinator.group.schedule import LEDGER_INTERVAL_S
+from coterie.rounds.coordinator.state.sample_ledger import SampleLedger
 from coterie.runs.log.audit import UNAUDITED_KINDS, audit
 from coterie.runs.log.event_log import EventLog, StoredEvents, count_events, follow, read
 

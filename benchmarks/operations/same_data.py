@@ -22,14 +22,14 @@ import torch
 from torch.utils.data import TensorDataset
 
 from benchmarks.common.report import Results, make_parser, print_table
+from coterie.cluster.transport.fetch.own_copies import ComparedPaths
 from coterie.config.job import parse_job
-from coterie.coordinator.files.own_copies import CopyChecker
 from coterie.machine.files.records import FOLDER_VARIABLE
 from coterie.runs.contents import differing_parts
 from coterie.runs.folder.written_files import WrittenFiles
+from coterie.scripts.file_hub.own_copies import CopyChecker
 from coterie.scripts.ranks.own_copies import OwnCopyGuard
 from coterie.tasks.datasets.contents.summary import summarize_datasets
-from coterie.transport.fetch.own_copies import ComparedPaths
 
 NUM_ROWS, NUM_COLUMNS, NUM_FILES, NUM_CLASSES, FILE_BYTES = 1_000_000, 10, 50_000, 10, 4096
 CHANGED = 31_337

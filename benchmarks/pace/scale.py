@@ -21,14 +21,14 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from benchmarks.common.report import Row, make_parser, print_table
+from coterie.cluster.transport.control import messages
 from coterie.config.cluster import Cluster, ClusterLinks, LinkSpec, MachineSpec
 from coterie.config.job import Job
-from coterie.coordinator.coordinator import BATCH_S
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import ClusterSimulation, MeasuredLinks
+from coterie.rounds.coordinator.coordinator import BATCH_S
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
-from coterie.transport.control import messages
 
 BATCH = 512  # `auto` leaves out the hosts that its first steps have no samples for.
 SAMPLES_PER_HOST = 320  # in an epoch, whose whole order each simulated host stores

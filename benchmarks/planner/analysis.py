@@ -8,13 +8,13 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
-from coterie.coordinator.state.run_report import world_from_event
 from coterie.planner.partition.batch_shares import (
     dynamic_step_shares,
     exact_shares,
     step_s,
     uniform_batch,
 )
+from coterie.rounds.coordinator.state.run_report import world_from_event
 from coterie.world import Device
 
 Record = Mapping[str, Any]

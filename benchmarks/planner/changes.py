@@ -12,8 +12,8 @@ from typing import Any
 from benchmarks.faults.fault_runs import Running
 from benchmarks.planner.analysis import per_s, plans, recovered, switched
 from benchmarks.planner.auto_runs import Hosts, decided, job
-from coterie.coordinator.state.run_report import world_from_event
 from coterie.planner.decide import decide
+from coterie.rounds.coordinator.state.run_report import world_from_event
 from coterie.types import Layout
 from coterie.world import Device, Link, World
 

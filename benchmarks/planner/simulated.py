@@ -16,9 +16,9 @@ import torch
 from benchmarks.planner.auto_runs import first_loss, job, summed
 from benchmarks.planner.auto_task import SIZES
 from coterie.config.job import parse_job
-from coterie.coordinator.rounds import evaluate_and_save
-from coterie.coordinator.state.run_report import world_from_event
 from coterie.engines.simulation.simulation import Simulation
+from coterie.rounds.coordinator.group import evaluate_and_save
+from coterie.rounds.coordinator.state.run_report import world_from_event
 from coterie.training.job_setup import setup_from_job
 
 BEFORE_S = 30.0  # virtual time allowed for the initial measurements

@@ -19,10 +19,10 @@ from pathlib import Path
 import psutil
 
 from benchmarks.common.report import make_parser, print_table
+from coterie.cluster.workspaces.observer import Observer
 from coterie.machine.files.written_paths import listen_for_writes, report_writes
 from coterie.runs.folder.written_files import WrittenFiles
-from coterie.scripts.folder_scan import FolderScan
-from coterie.workspaces.observer import Observer
+from coterie.scripts.files.folder_scan import FolderScan
 
 NUM_FOLDERS = 500
 NUM_OUTPUTS = 100

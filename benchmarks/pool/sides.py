@@ -11,8 +11,8 @@ from pathlib import Path
 from benchmarks.pool.jobs import FIRST, Cluster, Failure, on_one_core, wait_for
 from benchmarks.pool.simulation import CORES, Arrival, Slurm, least_loaded
 from benchmarks.testbed import Program
+from coterie.cluster.transport.control.key_files import write_key_files
 from coterie.pool.queue import Queue
-from coterie.transport.control.key_files import write_key_files
 
 POOL_PORT = 7391
 SET_UP_S = 120.0

@@ -35,12 +35,12 @@ from coterie.llm.objectives.grpo import advantages
 from coterie.llm.post_training.episodes import Episode
 from coterie.llm.post_training.samples import Sample
 from coterie.llm.training_data.chat_examples import IGNORED
-from coterie.stages.post_training.judges import grpo_sample
-from coterie.stages.post_training.preferences import PreferenceTask
-from coterie.stages.post_training.task import IS_TEACHER, ObjectiveTask
-from coterie.stages.post_training.teacher import TeacherModel
-from coterie.stages.training.language_model import spec_of
-from coterie.stages.training.task import StageBatch
+from coterie.split.post_training.judges import grpo_sample
+from coterie.split.post_training.preferences import PreferenceTask
+from coterie.split.post_training.task import IS_TEACHER, ObjectiveTask
+from coterie.split.post_training.teacher import TeacherModel
+from coterie.split.training.language_model import spec_of
+from coterie.split.training.task import StageBatch
 from coterie.tasks.post_training import PostTrainingData
 
 TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"

@@ -27,7 +27,7 @@ from coterie.llm.models.description import blocks_of
 from coterie.llm.quantization.frozen import rounded
 from coterie.llm.training.start_adapter import StartAdapter
 from coterie.model_split import Shard
-from coterie.stages.training.language_model import ADAPTER, PretrainedSplit, spec_of
+from coterie.split.training.language_model import ADAPTER, PretrainedSplit, spec_of
 
 FACTS = {"Where is the Zorbo made?": "In Tromsville.", "What does the Zorbo cost?": "49 euros."}
 PAIRS = [{"prompt": key, "chosen": text, "rejected": "No idea."} for key, text in FACTS.items()]

@@ -24,11 +24,11 @@ from coterie.runs.log.event_log import follow
 COORDINATOR = "coordinator"
 ENV = {"HF_HUB_OFFLINE": "1"}  # Hosts have no internet access, and share the cache.
 PRELOADED = [
-    *("coterie.tasks.fine_tuning", "coterie.shards.check", "torch._dynamo"),
+    *("coterie.tasks.fine_tuning", "coterie.split.shards.check", "torch._dynamo"),
     *("transformers.conversion_mapping", "transformers.models.auto.tokenization_auto"),
     *("peft", "transformers.models.llama.modeling_llama", "coterie.cli"),
     *(
-        "coterie.launch.split.split_run",
+        "coterie.split.run.loop",
         "coterie.launch.processes.stage_agent",
         SERVICES["train"].partition(":")[0],
     ),

@@ -28,8 +28,8 @@ TORCH_FREE = [
     "coterie.cli",
     "coterie.combine",
     "coterie.config.job",
-    "coterie.coordinator",
-    "coterie.coordinator.separate.coordinator",
+    "coterie.rounds.coordinator",
+    "coterie.separate.coordinator.coordinator",
     "coterie.knowledge.affinity_graph",
     "coterie.sync",
     "coterie.sync.recipes",
@@ -187,7 +187,7 @@ def test_no_input_is_executed(path: Path) -> None:
 
 @every_module
 def test_only_transport_reaches_the_network(path: Path) -> None:
-    if path.is_relative_to(SRC / "coterie" / "transport"):
+    if path.is_relative_to(SRC / "coterie" / "cluster" / "transport"):
         return
     module = tree(path)
     reached = {*imports(module), *attributes(module)}
@@ -226,7 +226,7 @@ def test_only_timestamps_use_the_wall_clock(path: Path) -> None:
     if where(path) == "coterie/machine/files/content_digests.py":
         return
     # It recognises the timestamps in a job's files.
-    if where(path) == "coterie/workspaces/stored_records.py":
+    if where(path) == "coterie/cluster/workspaces/stored_records.py":
         return
     # These times are stored, and must outlast a reboot.
     stored = ("pause", "changed_scores", "records", "image_cache")

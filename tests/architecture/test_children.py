@@ -11,7 +11,7 @@ EXCEPTIONS = {
     "coterie.machine.on_host": "It runs on a host where Coterie is not installed yet.",
     "coterie.pool.hosts.ssh": "It starts `on_host` there.",
     "coterie.pool.hosts.tunnels": "It starts `on_host` there.",
-    "coterie.workspaces.interpreter": "It probes the user's Python, which may not know -P.",
+    "coterie.cluster.workspaces.interpreter": "It probes the user's Python, which may not know -P.",
 }
 
 

@@ -23,11 +23,11 @@ SIGNS = {
 }
 USERS = {
     "source": {
+        "cluster.offers.models",
         "config.installed",
         "config.named_code",
         "config.template",
         "config.user_code",
-        "coordinator.files.models",
         "launch.processes.preload",
         "llm.training_data.chat_forms",
         "scripts.adapters.accelerate_loop",

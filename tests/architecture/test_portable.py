@@ -39,7 +39,7 @@ from coterie.engines.simulation.simulation import Simulation
 from coterie.machine.limits.throttle import make_throttles
 from coterie.machine.limits.resources import read_resources
 from coterie.machine.processes.parent_process import die_with_parent
-from coterie.transport.control.keys import CoordinatorKeys, JoinKey
+from coterie.cluster.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.runs.log.audit import audit
 from coterie.world import Device, Link, World
 

@@ -39,7 +39,7 @@ REPORT_ON_HOST = """
 import importlib.util, json, os, platform, sys
 is_warm = "torch" in sys.modules
 import torch
-from coterie.transport.control.channel import identity_environment, make_identity
+from coterie.cluster.transport.control.channel import identity_environment, make_identity
 facts = [platform.node(), os.readlink("/proc/self/ns/net"), os.getcwd(), os.listdir("../../laptop")]
 facts += [torch.get_num_threads(), identity_environment()]
 if importlib.util.find_spec("huggingface_hub"):

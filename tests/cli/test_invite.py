@@ -11,13 +11,13 @@ from typer.testing import CliRunner
 
 from coterie.cli import app
 from coterie.cli.machines.join_code import obtain_key
+from coterie.cluster.transport.control.key_files import write_key_files
+from coterie.cluster.transport.control.port_forwarder import PortForwarder, open_listen_socket
 from coterie.config.job import load_job, parse_job
 from coterie.errors import JobError
 from coterie.launch.display import invite_codes
 from coterie.launch.jobs.open_job import ONE_DAY_S, inviting_job
 from coterie.monitor.screen import LiveScreen
-from coterie.transport.control.key_files import write_key_files
-from coterie.transport.control.port_forwarder import PortForwarder, open_listen_socket
 from tests.support.desk import JOB
 
 FEDERATED = {"agents": None, "strategy": None, "until": {"rounds": 1}}

@@ -9,13 +9,13 @@ from typer.testing import CliRunner
 import coterie
 from coterie.cli import app
 from coterie.cli.training import train
+from coterie.cluster.transport.pairing.exchange import Identity
+from coterie.cluster.transport.pairing.store import PairingStore, StoredPairing
+from coterie.cluster.transport.pairing.tls import OwnKey, PinnedKeys
 from coterie.config.job import dump_job
 from coterie.launch import train as python_train
 from coterie.launch.result import RunResult
 from coterie.tasks import digits
-from coterie.transport.pairing.exchange import Identity
-from coterie.transport.pairing.store import PairingStore, StoredPairing
-from coterie.transport.pairing.tls import OwnKey, PinnedKeys
 
 MENTION = "To train on your paired machine laptop too"
 

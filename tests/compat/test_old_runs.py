@@ -11,8 +11,8 @@ import pytest
 from safetensors.torch import load_file
 
 from coterie import load_job, parse
-from coterie.coordinator.state.run_report import decision_from_event
 from coterie.migrations.events import migrate_events
+from coterie.rounds.coordinator.state.run_report import decision_from_event
 from coterie.world import Device, Link, Option, World
 
 RUNS = ["digits/runs/digits", "loop/runs/train", "drill/runs/drill", "scripts/runs/scripts"]

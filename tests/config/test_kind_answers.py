@@ -6,18 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from coterie.agents.welcome import describe_work
+from coterie.cluster.offers.models import ModelOffer
 from coterie.config.data_paths import data_paths, model_paths
 from coterie.config.installed import needed_packages, task_extras
 from coterie.config.job import dump_job, parse_job
 from coterie.config.task_specs import KINDS
-from coterie.coordinator.files.models import ModelOffer
 from coterie.data.pretrained.base_files import base_name
 from coterie.errors import JobError
 from coterie.launch.start import choose_trainer
 from coterie.launch.start.changed_scores import _inputs_by_task
 from coterie.launch.start.early_imports import workload_of
 from coterie.migrations.jobs import migrate_meta
+from coterie.rounds.agents.welcome import describe_work
 from tests.support.task_sections import TASKS
 
 RECORDED = json.loads(Path(__file__).with_name("kind_answers.json").read_text("utf-8"))

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from coterie.agents.welcome import describe_work
 from coterie.config.job import parse_job
 from coterie.config.template import write_agent_job
 from coterie.errors import JobError
+from coterie.rounds.agents.welcome import describe_work
 
 JOB = {"name": "a", "task": {"kind": "reinforcement", "environment": "CartPole-v1"}}
 

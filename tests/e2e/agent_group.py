@@ -17,17 +17,17 @@ from typing import Any
 
 import pytest
 
-from coterie.agents import server_process
-from coterie.agents.group.async_params import AsyncParams
-from coterie.agents.group.parameter_server import ParameterServer, RoundAggregator
-from coterie.agents.group.served_group import ServedGroup
-from coterie.agents.runtime.effects import SendBytes
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.channel import ControlServer
+from coterie.cluster.transport.control.keys import CoordinatorKeys
 from coterie.config.job import parse_job
+from coterie.launch.processes import server_process
 from coterie.machine.processes.parent_process import ProcessWatchdog
+from coterie.rounds.agents.group.async_params import AsyncParams
+from coterie.rounds.agents.group.parameter_server import ParameterServer, RoundAggregator
+from coterie.rounds.agents.group.served_group import ServedGroup
+from coterie.rounds.agents.runtime.effects import SendBytes
 from coterie.training.snapshot import Snapshot
-from coterie.transport.control import messages
-from coterie.transport.control.channel import ControlServer
-from coterie.transport.control.keys import CoordinatorKeys
 from tests.e2e.scripted_coordinator import NAMES, SHARES, ScriptedCoordinator
 
 MAX_SILENCE_S = 60.0  # without any message but heartbeats, after which a run hangs

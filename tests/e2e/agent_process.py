@@ -12,8 +12,8 @@ from pathlib import Path
 
 import torch
 
-from coterie.agents.runtime.executor import AgentTransports
 from coterie.launch.processes import agent_process as process
+from coterie.rounds.agents.runtime.executor import AgentTransports
 
 ALL: list[AgentTransports] = []  # kept, as peers may still connect to the store of an earlier run
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.file_chunks import FileAssembler
 from coterie.config.job import Job
-from coterie.coordinator.state.base_run import BaseRun
-from coterie.coordinator.state.membership import AgentRegistry
-from coterie.coordinator.state.planning import uses_server
+from coterie.rounds.coordinator.state.base_run import BaseRun
+from coterie.rounds.coordinator.state.membership import AgentRegistry
+from coterie.rounds.coordinator.state.planning import uses_server
 from coterie.sync.parser import parse
-from coterie.transport.control import messages
-from coterie.transport.control.file_chunks import FileAssembler
 from coterie.types import Layout
 
 SHARES = {"ann": 5, "bob": 3, "cid": 4, "dan": 2}

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from coterie.config.job import dump_job
-from coterie.coordinator.state.run_report import decision_from_event
 from coterie.launch.demos import demo
+from coterie.rounds.coordinator.state.run_report import decision_from_event
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
+from coterie.cluster.transport.control.key_files import write_key_files
 from coterie.errors import EXIT_TERMINATED
 from coterie.runs.folder.requests import send_request
-from coterie.transport.control.key_files import write_key_files
 
 pytestmark = pytest.mark.processes
 

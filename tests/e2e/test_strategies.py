@@ -16,6 +16,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from coterie.cluster.transport.control.messages import SERVER, RoundReport
 from coterie.config.job import Job
 from coterie.engines.simulation import simulation
 from coterie.runs.log.events import Summary
@@ -25,7 +26,6 @@ from coterie.sync.strategy import Strategy
 from coterie.training.job_setup import setup_from_job
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.snapshot import Snapshot
-from coterie.transport.control.messages import SERVER, RoundReport
 from coterie.types import BYTES_PER_VALUE, Layout, StepContext
 from coterie.world import Device, Link, World
 from tests.e2e.agent_group import AgentGroup, GroupRun

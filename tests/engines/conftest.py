@@ -12,13 +12,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group import step
-from coterie.agents.group.async_params import AsyncParams
-from coterie.agents.group.member import GroupMember
-from coterie.agents.group.round_state import RoundWork
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation, SimulationResult
+from coterie.rounds.agents.group import step
+from coterie.rounds.agents.group.async_params import AsyncParams
+from coterie.rounds.agents.group.member import GroupMember
+from coterie.rounds.agents.group.round_state import RoundWork
 from coterie.runs.log.audit import Audit, audit
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
@@ -115,7 +115,9 @@ class Witness:
             apply(params, row_N, number, *given)
 
         patch.setattr(step, "compute", learning)
-        patch.setattr("coterie.agents.group.worker.compute", learning)  # of asynchronous rounds
+        patch.setattr(
+            "coterie.rounds.agents.group.worker.compute", learning
+        )  # of asynchronous rounds
         patch.setattr(step, "finish_round", finishing)
         patch.setattr(AsyncParams, "_apply_push", applying)
 
@@ -227,5 +229,5 @@ def played() -> Callable[..., Played]:
 def _probes_of_full_length():
     """Faults have fixed times, by which training has to be under way, and not yet over."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("coterie.agents.profiling.speed.STEADY_FRACTION", 1.0)
+        patch.setattr("coterie.rounds.agents.profiling.speed.STEADY_FRACTION", 1.0)
         yield

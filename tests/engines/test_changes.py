@@ -13,12 +13,12 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group.drift_probe import DriftProbe
-from coterie.coordinator.decisions import replanning
 from coterie.engines.simulation.faults import Fault, slowed
 from coterie.engines.simulation.simulation import Simulation
 from coterie.planner.cost.drift import DriftMeter
 from coterie.planner.cost.goodput import predict, shares_for
+from coterie.rounds.agents.group.drift_probe import DriftProbe
+from coterie.rounds.coordinator.decisions import replanning
 from coterie.sync.parser import parse
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
@@ -234,7 +234,9 @@ def test_a_link_that_gets_ten_times_slower_is_probed_again_and_changes_the_plan(
 def test_members_agree_after_local_steps_before_they_average_gradients(monkeypatch) -> None:
     # Timed rounds hide their exchanges, so only a routine measurement finds the faster links.
     for module in ("state.planning", "rounds.regroup"):
-        monkeypatch.setattr(f"coterie.coordinator.{module}.ROUTINE_PROBE_INTERVAL_S", CHANGE_AT_S)
+        monkeypatch.setattr(
+            f"coterie.rounds.coordinator.{module}.ROUTINE_PROBE_INTERVAL_S", CHANGE_AT_S
+        )
 
     monkeypatch.setattr(DriftMeter, "max_load", lambda _, rate, step: 0.1 if step > 90 else None)
 

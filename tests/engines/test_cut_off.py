@@ -12,9 +12,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from coterie.cluster.transport.control.messages import SERVER
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
-from coterie.transport.control.messages import SERVER
 from coterie.world import World
 from tests.engines.conftest import finished_epochs
 

@@ -12,11 +12,11 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group.member import GroupMember
-from coterie.coordinator.rounds.divergence import restore_divergence
-from coterie.coordinator.state.loss_watch import LossWatch
 from coterie.engines.simulation.simulation import Simulation
 from coterie.planner.cost.drift import DriftMeter
+from coterie.rounds.agents.group.member import GroupMember
+from coterie.rounds.coordinator.group.divergence import restore_divergence
+from coterie.rounds.coordinator.state.loss_watch import LossWatch
 from coterie.runs.log.audit import audit
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner

@@ -12,13 +12,13 @@ from safetensors.torch import load
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents import frozen_weights
+from coterie.cluster.transport.control.messages import StateChunk
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation, SimulationResult
+from coterie.rounds.agents import frozen_weights
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.snapshot import MODEL_FILE
-from coterie.transport.control.messages import StateChunk
 from tests.engines.conftest import INPUTS, LIMIT_S, TARGETS, accuracy, adam, job, world
 from tests.support.resume_state import resume_state
 
@@ -91,14 +91,16 @@ def test_an_idle_agent_beside_the_coordinator_provides_them() -> None:
     run = Metered(job("auto", 8.0), setup(), world(latency_s=0.2))
     run.coordinator.run.own_agents = ("c",)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("coterie.coordinator.state_cost.LARGE_STATE_BYTES", BASE_BYTES)
+        patch.setattr("coterie.rounds.coordinator.state_cost.LARGE_STATE_BYTES", BASE_BYTES)
         outcome = run.run(LIMIT_S)
     assert (outcome.checkpoints[-1].meta["members"], run.num_bases) == (["a"], {"c": 1})
     assert_whole(outcome, "a")
 
 
 def test_an_agent_that_takes_over_is_not_sent_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.coordinator.rounds.evaluate_and_save.MAX_COPYING_FRACTION", 1.0)
+    monkeypatch.setattr(
+        "coterie.rounds.coordinator.group.evaluate_and_save.MAX_COPYING_FRACTION", 1.0
+    )
     run = Metered(job("auto", 12.0), setup(), world(latency_s=0.2), [Fault("a", 18.0)])
     outcome = run.run(LIMIT_S)
     assert any(e["kind"] == "takeover" and e["resumed_round"] > 0 for e in outcome.events)

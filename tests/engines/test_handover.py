@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.coordinator import state_cost
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
+from coterie.rounds.coordinator import state_cost
 from tests.engines.conftest import LIMIT_S, job, setup, world
 
 

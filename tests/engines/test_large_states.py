@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from coterie.coordinator import state_cost
+from coterie.cluster.transport.control import messages
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
+from coterie.rounds.coordinator import state_cost
 from coterie.runs.log.audit import audit
-from coterie.transport.control import messages
 from tests.engines.conftest import LIMIT_S, job, setup, world
 
 

@@ -9,13 +9,13 @@ import pytest
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.coordinator import state_cost
+from coterie.cluster.transport.control import messages
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
+from coterie.rounds.coordinator import state_cost
 from coterie.runs.checkpoints.best_weights import BEST_FILE
 from coterie.runs.log.audit import audit
 from coterie.tasks.supervised import Supervised
-from coterie.transport.control import messages
 from tests.engines.conftest import INPUTS, LIMIT_S, TARGETS, job, setup, world
 
 

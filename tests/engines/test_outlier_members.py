@@ -9,9 +9,9 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group.member import GroupMember
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
+from coterie.rounds.agents.group.member import GroupMember
 from coterie.runs.log.audit import audit
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.profiling import layer_costs as layers
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation, SimulationResult
 from coterie.planner import decide
+from coterie.rounds.agents.profiling import layer_costs as layers
 from coterie.runs.log.audit import audit
 from coterie.sync import recipes
 from coterie.sync.groups import Pipeline

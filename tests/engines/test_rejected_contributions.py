@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 import torch
 
-from coterie.agents.group import step
-from coterie.agents.group.member import GroupMember
-from coterie.agents.group.server_client import SERVER_CHANNEL
-from coterie.agents.group.step import compute
+from coterie.cluster.transport.control import messages as say
 from coterie.engines.simulation.simulation import Simulation
+from coterie.rounds.agents.group import step
+from coterie.rounds.agents.group.member import GroupMember
+from coterie.rounds.agents.group.server_client import SERVER_CHANNEL
+from coterie.rounds.agents.group.step import compute
 from coterie.training.serialization import pack_state, unpack_state
-from coterie.transport.control import messages as say
 
 Play = Callable[..., Any]
 STRATEGIES = [
@@ -60,7 +60,7 @@ def break_down(monkeypatch: pytest.MonkeyPatch, who: str, num_rounds: int) -> li
             member.learner.task = whole
 
     monkeypatch.setattr(step, "compute", working)
-    monkeypatch.setattr("coterie.agents.group.worker.compute", working)
+    monkeypatch.setattr("coterie.rounds.agents.group.worker.compute", working)
     return broken
 
 

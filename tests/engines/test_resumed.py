@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from coterie.config.job import CallableRef, Job, TaskSpec
-from coterie.coordinator import lifecycle
 from coterie.engines.simulation.simulation import SimulationResult
+from coterie.rounds.coordinator import lifecycle
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup

@@ -7,17 +7,17 @@ import torch
 from safetensors.torch import load
 
 import coterie
-from coterie.agents.group import rollouts
+from coterie.cluster.transport.control.messages import Dismissal, LeaveRequest, Stop
 from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
+from coterie.rounds.agents.group import rollouts
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.limits import INTERRUPTED, NOT_TRAINED
 from coterie.runs.log.audit import audit
 from coterie.tasks.reinforcement import Adam
 from coterie.training.learner import LearnerSetup
 from coterie.training.policy_evaluator import repeat_evaluation
-from coterie.transport.control.messages import Dismissal, LeaveRequest, Stop
 from coterie.world import Device, Link, World
 from tests.support.odd_worlds import Counted, Still
 from tests.support.small_games import Nim, Signs

@@ -11,17 +11,17 @@ from safetensors.torch import load
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.runtime.file_sender import FileSender
+from coterie.cluster.transport.control.file_offers import FileOffer
+from coterie.cluster.transport.control.messages import StateChunk
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
+from coterie.rounds.agents.runtime.file_sender import FileSender
 from coterie.runs.checkpoints import file_data
 from coterie.runs.checkpoints.best_weights import BEST_FILE
 from coterie.runs.checkpoints.file_data import blocks_of
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.snapshot import MODEL_FILE
-from coterie.transport.control.file_offers import FileOffer
-from coterie.transport.control.messages import StateChunk
 from tests.engines.conftest import INPUTS, TARGETS, accuracy, adam, job, world
 from tests.support.resume_state import resume_state
 
@@ -31,12 +31,12 @@ MODEL_BYTES = 4 * (WIDTH + 9) * WIDTH
 
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch):
-    monkeypatch.setattr("coterie.transport.control.file_offers.MIN_OFFERED_BYTES", 1)
+    monkeypatch.setattr("coterie.cluster.transport.control.file_offers.MIN_OFFERED_BYTES", 1)
     monkeypatch.setattr("coterie.runs.checkpoints.pieces.PIECE_BYTES", 4096)
     monkeypatch.setattr("coterie.runs.checkpoints.pieces.SLOT_BYTES", 1024)
-    monkeypatch.setattr("coterie.coordinator.state_cost.MAX_REQUEST_BYTES", 4096)
-    monkeypatch.setattr("coterie.agents.runtime.file_sender.PIECES_PER_MESSAGE", 50)
-    monkeypatch.setattr("coterie.agents.frozen_weights.MIN_FROZEN_BYTES", 1)
+    monkeypatch.setattr("coterie.rounds.coordinator.state_cost.MAX_REQUEST_BYTES", 4096)
+    monkeypatch.setattr("coterie.rounds.agents.runtime.file_sender.PIECES_PER_MESSAGE", 50)
+    monkeypatch.setattr("coterie.rounds.agents.frozen_weights.MIN_FROZEN_BYTES", 1)
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from coterie.transport.control.keys import CoordinatorKeys, JoinKey
+from coterie.cluster.transport.control.keys import CoordinatorKeys, JoinKey
 
 pytestmark = pytest.mark.processes
 

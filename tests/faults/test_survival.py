@@ -12,10 +12,10 @@ import psutil
 import pytest
 import zmq
 
+from coterie.cluster.transport.control.encoding import encode
+from coterie.cluster.transport.control.keys import JoinKey
+from coterie.cluster.transport.control.messages import RoundAborted, RoundReport, StateChunk
 from coterie.runs.log.audit import audit
-from coterie.transport.control.encoding import encode
-from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.messages import RoundAborted, RoundReport, StateChunk
 
 pytestmark = pytest.mark.processes
 

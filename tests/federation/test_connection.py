@@ -2,9 +2,9 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
+from coterie.cluster.transport.control.channel import ControlServer
+from coterie.cluster.transport.control.keys import CoordinatorKeys
 from coterie.federation.connection import FederationConnection
-from coterie.transport.control.channel import ControlServer
-from coterie.transport.control.keys import CoordinatorKeys
 
 
 def test_a_guest_at_a_run_for_agents_is_told_so():

@@ -5,6 +5,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from coterie.cluster.transport.control.channel import check_join_key
+from coterie.cluster.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.errors import JoinError
 from coterie.federation import networked
 from coterie.federation.connection import FederationConnection
@@ -12,8 +14,6 @@ from coterie.federation.messages import Receipt, Train
 from coterie.federation.networked import load_or_make_guest_keys
 from coterie.federation.roster import Expected, Roster, Wait
 from coterie.federation.terms import Terms
-from coterie.transport.control.channel import check_join_key
-from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from tests.support.federations import small_job
 
 TERMS = Terms.of(small_job({"guests": 2}))

@@ -7,14 +7,14 @@ import pytest
 import tiny_llama
 import torch
 
+from coterie.cluster.workers.connected import in_process_agent
+from coterie.cluster.workers.worker import StageContext
 from coterie.launch.inference.serve_settings import ServeSettings
 from coterie.llm.generation import device_attention
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Request, Sampling
 from coterie.serving.loading.open import open_model
 from coterie.serving.models.model import served_models
-from coterie.stages.pool import in_process_agent
-from coterie.stages.worker import StageContext
 from tests.libraries.random_responses import byte_level_tokenizer, is_valid
 from tests.libraries.vision_models import VISION_MODELS, picture, save_vision_model
 from tests.support.llm import adapters, constraints

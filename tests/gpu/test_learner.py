@@ -90,7 +90,7 @@ def test_a_scratch_copy_leaves_the_gpu_s_random_numbers() -> None:
 
 
 def test_layers_are_measured_on_the_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.agents.profiling.layer_costs.MIN_MODEL_BYTES", 0)
+    monkeypatch.setattr("coterie.rounds.agents.profiling.layer_costs.MIN_MODEL_BYTES", 0)
     measured = layer_costs.measured(layer_costs.learner(layer_costs.body, device="cuda"))
     assert [name for name, *_ in measured] == ["0.0", "1"]
 

@@ -20,8 +20,8 @@ from coterie.llm.models.size import model_size
 from coterie.llm.training.step_memory import SAFETY_FACTOR
 from coterie.machine.compute.memory_limit import share_bytes
 from coterie.model_split import Training
-from coterie.planner.split.memory import fits_whole, whole_bytes
 from coterie.runs.checkpoints.manifest import read_meta
+from coterie.split.planning.memory import fits_whole, whole_bytes
 from coterie.training import optimizer_8bit
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner

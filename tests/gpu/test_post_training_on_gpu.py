@@ -5,10 +5,10 @@ import functools
 import pytest
 import torch
 
+from coterie.cluster.workers.worker import StageContext
 from coterie.llm.models.model import adapter_weights, initialize_adapter
-from coterie.stages.worker import StageContext
 from coterie.training.sharded_state import trained_tensors
-from tests.stages import threads as agents
+from tests.split import threads as agents
 from tests.support.llm import post_training as plain
 from tests.support.llm.chats import write
 from tests.support.llm.post_training import peft

@@ -11,17 +11,17 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
+from coterie.cluster.workers.worker import StageContext
 from coterie.config.job import parse_job
 from coterie.errors import JobError, NonFiniteError
 from coterie.launch.start.choose_trainer import launch
 from coterie.llm.generation.engine import Engine
 from coterie.machine.compute import precision
-from coterie.stages.training import learner as split_learner
-from coterie.stages.worker import StageContext
+from coterie.split.training import learner as split_learner
 from coterie.training import learner, loss_scale
 from coterie.training.job_setup import setup_from_job
 from coterie.training.sharded_state import trained_tensors
-from tests.stages import threads
+from tests.split import threads
 from tests.support.llm import split_generation as generation
 from tests.support.llm.generation import tiny, words
 

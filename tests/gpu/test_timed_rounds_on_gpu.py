@@ -8,17 +8,17 @@ import pytest
 import torch
 from torch import nn
 
-from coterie.agents.group import timed_update
-from coterie.agents.group.member import GroupMember
-from coterie.agents.group.queued_steps import next_order
-from coterie.agents.runtime.executor import AgentEffectExecutor
+from coterie.cluster.transport.control.channel import Inbox
+from coterie.cluster.transport.control.timed_messages import QueuedLease
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import UserCodeError
+from coterie.rounds.agents.group import timed_update
+from coterie.rounds.agents.group.member import GroupMember
+from coterie.rounds.agents.group.queued_steps import next_order
+from coterie.rounds.agents.runtime.executor import AgentEffectExecutor
 from coterie.runs.log.audit import audit
 from coterie.sync.parser import parse
 from coterie.training.learner import ModelLearner
-from coterie.transport.control.channel import Inbox
-from coterie.transport.control.timed_messages import QueuedLease
 from tests.support import timed_rounds
 from tests.support.emulated_cuda import CARDS
 from tests.support.scripted_steps import ScriptedTask

@@ -30,8 +30,8 @@ from coterie.llm.training.step_memory import RowLimits, Shards, StageMode, gpu_t
 from coterie.machine.compute.less_memory import SampleTooLarge
 from coterie.machine.compute.memory_limit import share_bytes
 from coterie.model_split import Shard, Training
-from coterie.planner.split.memory import fits_whole
-from coterie.shards.causal_lm import ShardOptions, build_shard
+from coterie.split.planning.memory import fits_whole
+from coterie.split.shards.causal_lm import ShardOptions, build_shard
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner

@@ -5,6 +5,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from coterie.cluster.transport.control import messages
 from coterie.config.column_spec import ColumnSpec
 from coterie.errors import TrainingError
 from coterie.scripts.user_loop.batches.prefetch import pin_if_asked
@@ -17,9 +18,8 @@ from coterie.tasks.table_features import TableFeatures
 from coterie.training.gradient_buckets import stream_backward
 from coterie.training.learner import LearnerSetup
 from coterie.training.parameter_vector import ParameterVector
-from coterie.transport.control import messages
 from coterie.types import StepContext
-from tests.agents.conftest import PAIRS, Group, block, membership
+from tests.rounds.agents.conftest import PAIRS, Group, block, membership
 
 MEAN, FP16, INT8 = (repr(parse(f"all-reduce{codec}")) for codec in ("", "-fp16", "-int8"))
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from coterie.cluster.transport.control.admission import name_is_taken
+from coterie.cluster.transport.control.encoding import BadMessage
+from coterie.cluster.transport.control.messages import Goodbye, Heartbeat, Hello, Stop, WhoAreYou
 from coterie.launch.processes import agent_connections
 from coterie.launch.processes.agent_connections import MAX_LOGGED_REFUSALS, AgentConnections
-from coterie.transport.control.admission import name_is_taken
-from coterie.transport.control.encoding import BadMessage
-from coterie.transport.control.messages import Goodbye, Heartbeat, Hello, Stop, WhoAreYou
 
 
 class FakeServer:

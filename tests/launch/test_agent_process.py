@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 import pytest
 import torch
 
+from coterie.cluster.transport.control.messages import Goodbye, Welcome
 from coterie.config.job import parse_job
 from coterie.config.user_code import digests
 from coterie.errors import JobError, JoinError
@@ -24,7 +25,6 @@ from coterie.launch.processes.agent_process import (
 from coterie.tasks.building.references import import_module
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner
-from coterie.transport.control.messages import Goodbye, Welcome
 
 MODULE = """
 import torch

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from coterie.cluster.transport.control.key_files import guest_key_file
+from coterie.cluster.transport.control.keys import JoinKey
 from coterie.config.job import Script, parse_job
 from coterie.federation.connection import FederationConnection
 from coterie.launch.federate import launch_federation
 from coterie.runs.folder.requests import send_request
 from coterie.serving.loading.source import Source
-from coterie.transport.control.key_files import guest_key_file
-from coterie.transport.control.keys import JoinKey
 from tests.support.canaries import Visit
 from tests.support.canary_runs import TRAINING, check, open_job
 from tests.support.canary_runs import project as project

@@ -13,11 +13,11 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from coterie.cluster.transport.fetch.source_pipe import read_message
 from coterie.engines.processes.data_source import SourcePipes
 from coterie.launch.processes import data_source
 from coterie.tasks.sharing.codec import decode, encode
 from coterie.tasks.sharing.loading import LoadedData
-from coterie.transport.fetch.source_pipe import read_message
 from tests.support.shared_datasets import Computed
 
 

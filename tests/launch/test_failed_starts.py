@@ -2,11 +2,11 @@ from contextlib import nullcontext
 
 import pytest
 
+from coterie.cluster.transport.control.messages import LeaveRequest
 from coterie.launch.start.failed_starts import ending_failed_starts
 from coterie.machine.host import pod
 from coterie.monitor.error_lines import print_error
 from coterie.runs.folder.run_folder import RunRefused
-from coterie.transport.control.messages import LeaveRequest
 
 
 def agent(name, state, **fields):

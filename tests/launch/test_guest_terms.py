@@ -2,11 +2,11 @@ import socketserver
 import threading
 from contextlib import closing
 
+from coterie.cluster.transport.control.keys import CoordinatorKeys
 from coterie.federation.connection import FederationConnection
 from coterie.federation.terms import AgreedTerms
 from coterie.launch.processes.guest import _find_terms
 from coterie.launch.processes.join_settings import GuestSettings
-from coterie.transport.control.keys import CoordinatorKeys
 from tests.support.federations import SmallFederation
 
 

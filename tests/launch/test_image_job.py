@@ -15,11 +15,11 @@ import torch
 from PIL import Image
 
 import coterie
-from coterie.agents.welcome import describe_work
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import parse_job
 from coterie.errors import JobError
 from coterie.launch.jobs.image_job import image_job
+from coterie.rounds.agents.welcome import describe_work
 from coterie.tasks.building.kinds import from_spec
 from coterie.tasks.images import images_task, prepare_image
 from tests.support.image_jobs import run, task_keys, write_images

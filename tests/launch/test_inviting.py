@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from coterie.cluster.transport.control.keys import CoordinatorKeys
 from coterie.launch.display.joining import showing_how_to_join
 from coterie.launch.display.output import write_lines
 from coterie.launch.inference.batch_machines import BatchMachines
@@ -13,7 +14,6 @@ from coterie.launch.inference.batch_settings import PredictSettings
 from coterie.launch.inference.serve import open_server_invitation
 from coterie.launch.inference.serve_settings import ServeSettings
 from coterie.serving.loading.source import Source
-from coterie.transport.control.keys import CoordinatorKeys
 
 ENDPOINT = "192.0.2.7:7000"  # It is only printed.
 

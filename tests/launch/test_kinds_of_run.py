@@ -27,7 +27,7 @@ from coterie.runs.folder.overview import overview_of
 from coterie.runs.folder.requests import send_request
 from coterie.runs.log.event_log import read
 from coterie.scripts.user_loop.tracked_script import open_run
-from tests.stages.threads import use_threads
+from tests.split.threads import use_threads
 from tests.support.federations import LR, SmallFederation, net, samples
 
 ROOT = Path(__file__).resolve().parents[2]

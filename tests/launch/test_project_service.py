@@ -5,14 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.coordinator.state.base_run import Outbox
+from coterie.cluster.workspaces import project_offer
+from coterie.cluster.workspaces.messages import LackReport
+from coterie.cluster.workspaces.packages import Packages
+from coterie.cluster.workspaces.tree import name_of
 from coterie.errors import JobError
 from coterie.launch.processes.project_service import ProjectService
 from coterie.launch.start.choose_trainer import launch, script_job
-from coterie.workspaces import project_offer
-from coterie.workspaces.messages import LackReport
-from coterie.workspaces.packages import Packages
-from coterie.workspaces.tree import name_of
+from coterie.rounds.coordinator.state.base_run import Outbox
 
 KEYS = ["agents.remote=1", "engine.inputs=[settings.json]"]
 

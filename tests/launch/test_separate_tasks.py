@@ -432,8 +432,8 @@ def test_models_that_no_transfer_method_suits_are_a_warning() -> None:
 def test_a_slow_task_delays_no_other_and_still_finds_related_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("coterie.agents.separate.affinity_probe.MAX_WAIT_STEPS", 30)
-    monkeypatch.setattr("coterie.coordinator.separate.placement.PATIENCE_S", 1.0)
+    monkeypatch.setattr("coterie.separate.agents.affinity_probe.MAX_WAIT_STEPS", 30)
+    monkeypatch.setattr("coterie.separate.coordinator.placement.PATIENCE_S", 1.0)
 
     def uneven(agent: str, batches: Sequence[int]) -> float:
         return cost(agent, batches) * (10 if agent == "slow" else 1)
@@ -496,7 +496,7 @@ def test_by_default_related_classifiers_share_and_others_train_as_they_would_alo
 
 def test_classifiers_with_affinity_train_alone_unless_they_beat_a_linear_classifier() -> None:
     what = job(("ann", "bob"), until={"steps": 6}, knowledge={})
-    with patch("coterie.agents.separate.scout_probe.linear_probe_loss") as loss:
+    with patch("coterie.separate.agents.scout_probe.linear_probe_loss") as loss:
         loss.return_value = torch.zeros(60)
         run = Run(what, few_shots(), ("one",))
     assert [event["gain"][0] < 0 for event in run.log.of("kinship")[:2]] == [True, True]
@@ -581,7 +581,7 @@ def test_by_default_related_tasks_average_whole_models_and_withhold_nothing() ->
 def test_stale_updates_do_not_slow_down_averaged_models() -> None:
     slow = functools.partial(torch.optim.SGD, lr=0.003)
     setups = {name: LearnerSetup(regression(name, 300).task, slow) for name in NAMES}
-    with patch("coterie.agents.separate.model_probe.mean_gain", return_value=(1.0, 0.1)):
+    with patch("coterie.separate.agents.model_probe.mean_gain", return_value=(1.0, 0.1)):
         shared, alone = (run_regressions(100, each, setups=setups) for each in ({}, None))
     assert shared.school.run.metrics["test_loss"] < alone.school.run.metrics["test_loss"]
 

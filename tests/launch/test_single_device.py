@@ -20,11 +20,11 @@ from torch.optim import lr_scheduler
 from torch.utils.data import TensorDataset
 
 from coterie.config.job import CallableRef, Job, TaskSpec
-from coterie.coordinator import progress_watch
 from coterie.errors import CheckpointError, JobError, TrainingError
 from coterie.launch.in_process.single_device import SingleDeviceRun
 from coterie.monitor.screen import PlainScreen
 from coterie.planner.explain import describe_decisions, explain
+from coterie.rounds.coordinator import progress_watch
 from coterie.runs import recorder
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointWriter

@@ -43,7 +43,7 @@ from coterie.tasks.fine_tuning import LanguageModel
 from coterie.training.sharded_state import trained_tensors
 from tests.libraries.architectures import CannotBuild, architectures, save_architecture
 from tests.libraries.families import FAMILIES, NUM_TEXT_TOKENS, save_family, transformers
-from tests.stages.threads import use_threads
+from tests.split.threads import use_threads
 from tests.support.llm.split_generation import Cluster
 
 peft = pytest.importorskip("peft")

@@ -6,9 +6,9 @@ from contextlib import contextmanager
 
 import pytest
 
+from coterie.cluster.workers.worker import StageContext
 from coterie.llm.models import weight_reader
 from coterie.llm.quantization.frozen import freeze
-from coterie.stages.worker import StageContext
 from tests.support.llm import split_generation as generation
 from tests.support.llm import split_training as training
 from tests.support.llm.generation import tiny

@@ -13,8 +13,8 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
+from coterie.cluster.offers.models import ModelOffer
 from coterie.config.job import load_job
-from coterie.coordinator.files.models import ModelOffer
 from coterie.data.pretrained import purposes
 from coterie.data.pretrained.model_files import model_files, small_files
 from coterie.errors import CoterieError, JobError

@@ -126,7 +126,7 @@ def test_metrics_count_the_tokens_that_clients_get(folder, has_replicas):
         if not has_replicas:
             return await measure(app)
         front = FrontApp("reciter", None, BodyReader(1 << 20, 1 << 20), Access())
-        async with failing_replicas({"own": app}, num_parts=1000) as front.pool:
+        async with failing_replicas({"own": app}, num_parts=1000) as front.router:
             return await measure(front)
 
     usage, metrics = asyncio.run(run())

@@ -353,8 +353,8 @@ def test_a_front_lists_the_shortest_context_and_sends_long_prompts_to_a_longer_o
 
     async def run():
         front = FrontApp("tiny", None, BodyReader(1 << 20, 1 << 20), Access())
-        async with failing_replicas({"large": app, "small": small}, num_parts=9) as front.pool:
-            front.pool.context_tokens = {"large": 4096, "small": 50}
+        async with failing_replicas({"large": app, "small": small}, num_parts=9) as front.router:
+            front.router.context_tokens = {"large": 4096, "small": 50}
             body = {"prompt": "x" * 60, "max_tokens": 1}
             responses = await asyncio.gather(
                 *(ask(front, "POST", COMPLETIONS, body) for _ in "abc")
@@ -560,9 +560,9 @@ def test_other_replicas_continue_a_stream_at_the_same_byte(app, script, path):
 
     async def run():
         front = FrontApp("tiny", None, BodyReader(1 << 20, 1 << 20), Access())
-        async with failing_replicas({"one": app, "other": app}, num_parts=5) as front.pool:
+        async with failing_replicas({"one": app, "other": app}, num_parts=5) as front.router:
             disturbed = await ask(front, "POST", path, body)
-        assert front.pool.num_retries > 2
+        assert front.router.num_retries > 2
         return disturbed, await ask(app, "POST", path, body)
 
     disturbed, undisturbed = asyncio.run(run())

@@ -330,9 +330,9 @@ def test_replicas_continue_several_constrained_choices(tokenizer, tmp_path):
 
     async def run():
         front = FrontApp("tiny", None, BodyReader(1 << 20, 1 << 20), Access())
-        async with failing_replicas({"one": app, "other": app}, num_parts=25) as front.pool:
+        async with failing_replicas({"one": app, "other": app}, num_parts=25) as front.router:
             response = await ask(front, "POST", "/v1/chat/completions", body)
-        assert front.pool.num_retries > 2
+        assert front.router.num_retries > 2
         return json.loads(response.body)["choices"]
 
     calls = [call for each in asyncio.run(run()) for call in each["message"]["tool_calls"]]

@@ -20,7 +20,7 @@ from coterie.llm.kernels import block_code, code, packed_matrix, processor, prod
 from coterie.llm.quantization.frozen import frozen_weight
 from coterie.llm.quantization.integer_rounding import round_matrix
 from coterie.machine.files import mapped_files
-from coterie.stages.generation.shard_runner import choose_shard_runner
+from coterie.split.generation.shard_runner import choose_shard_runner
 from tests.libraries import families
 from tests.support.llm.bits import FAMILIES, WIDE, load, logits
 from tests.support.llm.generation import run_together, words

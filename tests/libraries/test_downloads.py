@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from coterie.cluster.transport.fetch.messages import ModelListing
 from coterie.data.pretrained import gguf_files, load_tokenizer, model_files
 from coterie.data.pretrained.base_model import PINNED, hub_commit
 from coterie.data.pretrained.chat_settings import stop_token_ids
@@ -21,7 +22,6 @@ from coterie.data.pretrained.model_files import download_file
 from coterie.data.pretrained.weights_hub import HubFile, hub_files
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
-from coterie.transport.fetch.messages import ModelListing
 from tests.support.llm.hub_cache import empty_machine as empty_machine
 from tests.support.llm.hub_cache import save_model
 from tests.support.llm.hub_weights import COMMIT, constants, use_endpoint

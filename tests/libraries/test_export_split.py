@@ -11,11 +11,11 @@ from safetensors.torch import load_file
 import coterie
 from coterie.config.job import load_job
 from coterie.data.pretrained.weights import ModelSource, open_weights
-from coterie.launch.split.split_choice import is_split
 from coterie.model_split import Shard
 from coterie.serving.loading import language_run
 from coterie.serving.loading.load import say_once
-from coterie.shards.causal_lm import ShardOptions, build_shard
+from coterie.split.run.choice import is_split
+from coterie.split.shards.causal_lm import ShardOptions, build_shard
 from tests.libraries.tiny_models import transformers
 from tests.support.llm.exports import RUN, export, write_run
 from tests.support.llm.language_task import TOKENS, peft, spec

@@ -41,7 +41,7 @@ from coterie.llm.quantization.integer_matrix import IntegerMatrix
 from coterie.model_split import Shard
 from coterie.serving.loading.open import open_model
 from coterie.serving.loading.source import Source
-from coterie.shards.causal_lm import ShardOptions, build_shard
+from coterie.split.shards.causal_lm import ShardOptions, build_shard
 from tests.libraries.gguf_families import ARCHIVE, FAMILIES, PROMPT, file_name
 from tests.support.llm.hub_weights import hub as hub
 

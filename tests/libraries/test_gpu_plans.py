@@ -7,8 +7,8 @@ from coterie.data.pretrained.weights import ModelSource
 from coterie.llm.models.size import model_size
 from coterie.machine.compute.memory_limit import share_bytes
 from coterie.model_split import StageMachine, Training
-from coterie.planner.split.memory import fits_whole
-from coterie.planner.split.plan import NotEnoughMemory, plan_split
+from coterie.split.planning.memory import fits_whole
+from coterie.split.planning.plan import NotEnoughMemory, plan_split
 from tests.libraries.families import sizes, transformers
 
 

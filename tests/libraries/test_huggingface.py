@@ -13,6 +13,7 @@ import pytest
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from coterie.cluster.transport.control import messages
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.batches.shared_loader import SharedLoader
 from coterie.scripts.user_loop.dry_run import setup_from_script
@@ -22,8 +23,6 @@ from coterie.tasks.outputs import own_loss
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.sample_order import SampleOrder
-from coterie.transport.control import messages
-from tests.agents.conftest import Env
 from tests.libraries.tiny_models import (
     ADAMW,
     BATCH,
@@ -42,6 +41,7 @@ from tests.libraries.tiny_models import (
     t5,
     texts,
 )
+from tests.rounds.agents.conftest import Env
 
 CASES: dict[str, tuple[Callable[[], Any], Callable[[Tensor], Any]]] = {
     "classes": (

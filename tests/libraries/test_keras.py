@@ -19,7 +19,7 @@ from coterie.errors import JobError
 from coterie.leases import EpochPart, Lease
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.sample_order import SampleOrder
-from tests.agents.conftest import Env
+from tests.rounds.agents.conftest import Env
 
 os.environ["KERAS_BACKEND"] = "torch"  # before keras is imported
 keras = pytest.importorskip("keras", reason="needs keras: nox -s libraries installs it")

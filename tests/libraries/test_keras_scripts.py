@@ -12,8 +12,9 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from coterie.agents.runtime.raised_error import AgentFailed
+from coterie.cluster.transport.control.messages import CodeRaised, RunFailed
 from coterie.launch.start.choose_trainer import script_job
+from coterie.rounds.agents.runtime.raised_error import AgentFailed
 from coterie.runs.load_code import weights_summary
 from coterie.runs.log.event_log import read
 from coterie.scripts.adapters.keras import imports, loading
@@ -23,7 +24,6 @@ from coterie.scripts.adapters.shared_steps import SharedSteps
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.output.script_output import ENDED_LINE
 from coterie.tasks.keras import KerasNet
-from coterie.transport.control.messages import CodeRaised, RunFailed
 from tests.support import ordered_scripts
 from tests.support.ordered_scripts import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
 from tests.support.refusals import refusal

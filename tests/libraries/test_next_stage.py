@@ -22,8 +22,8 @@ from coterie.runs.folder.parent import read_parent
 from coterie.serving.loading.common_base import common_base
 from coterie.serving.loading.load_engine import load_engine
 from coterie.serving.loading.source import Source
-from coterie.stages.post_training.task import IS_TEACHER, ObjectiveTask
-from coterie.stages.post_training.teacher import TeacherModel
+from coterie.split.post_training.task import IS_TEACHER, ObjectiveTask
+from coterie.split.post_training.teacher import TeacherModel
 from coterie.tasks.fine_tuning import LanguageModel
 from tests.support.llm.chats import CHATML, byte_tokenizer, transformers, write
 from tests.support.llm.finetuning import base_model as base_model

@@ -277,9 +277,9 @@ def test_other_replicas_continue_a_response_exactly(folder, model, is_streamed):
 
     async def run():
         front = FrontApp("tiny", None, BodyReader(1 << 20, 1 << 20), Access())
-        async with failing_replicas(apps, num_parts=2) as front.pool:
+        async with failing_replicas(apps, num_parts=2) as front.router:
             disturbed = await ask(front, "POST", CHAT, body)
-        assert front.pool.num_retries > 5
+        assert front.router.num_retries > 5
         return disturbed, await ask(apps["own"], "POST", CHAT, body)
 
     disturbed, undisturbed = asyncio.run(run())

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.config.post_training import GrpoSpec
 from coterie.errors import CoterieError, JobError
-from coterie.launch.split.split_needs import predict_stage_needs
+from coterie.launch.split_needs import predict_stage_needs
 from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.linear import FastLinear
 from coterie.llm.generation.request import Output
@@ -24,9 +24,9 @@ from coterie.llm.training_data.chat_examples import IGNORED
 from coterie.runs.folder.requests import send_request
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents
-from coterie.stages.post_training.generator import GeneratorService
-from coterie.stages.post_training.judges import grpo_sample
-from coterie.stages.post_training.preferences import PreferenceTask
+from coterie.split.post_training.generator import GeneratorService
+from coterie.split.post_training.judges import grpo_sample
+from coterie.split.post_training.preferences import PreferenceTask
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.training.sharded_state import trained_tensors
 from tests.support.llm.chats import byte_tokenizer, transformers

@@ -13,10 +13,10 @@ from coterie.llm.models.model import adapter_weights, initialize_adapter
 from coterie.llm.objectives import dpo, grpo
 from coterie.llm.post_training.samples import pack_samples
 from coterie.llm.training.token_tree import BAND_QUERIES
-from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
-from coterie.shards.objective import ObjectiveShard
-from coterie.shards.split_size import split_size
-from coterie.shards.traits import traits_of
+from coterie.split.shards.causal_lm import CausalShard, ShardOptions, build_shard
+from coterie.split.shards.objective import ObjectiveShard
+from coterie.split.shards.split_size import split_size
+from coterie.split.shards.traits import traits_of
 from coterie.training.sharded_state import trained_tensors
 from tests.libraries.families import FAMILIES, VOCABULARY_SIZE, save_family, save_random
 from tests.support.llm import post_training as plain

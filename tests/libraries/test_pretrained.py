@@ -28,7 +28,7 @@ from coterie.model_split import Shard
 from coterie.serving.loading.open import open_model
 from coterie.serving.loading.source import Source
 from coterie.serving.stages import generation_service
-from coterie.stages.training.language_model import SplitLanguageModel
+from coterie.split.training.language_model import SplitLanguageModel
 from coterie.tasks.image_models import build_image_model
 from tests.libraries.tiny_models import bert
 from tests.support.llm.chats import byte_tokenizer, transformers, write

@@ -11,8 +11,10 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
-from coterie.agents.files.models import ModelReceiver
 from coterie.cli import app
+from coterie.cluster.received.models import ModelReceiver
+from coterie.cluster.transport.fetch.files import FileInfo, describe
+from coterie.cluster.transport.fetch.messages import MODEL_BLOCKS, MODEL_LISTING, ModelListing
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained import private_models
 from coterie.data.pretrained.adapter_folder import base_folder
@@ -22,8 +24,6 @@ from coterie.data.pretrained.weights import ModelSource, local_weights
 from coterie.data.pretrained.weights_hub import HubFile
 from coterie.errors import CoterieError, JobError
 from coterie.llm.models.model import load_base
-from coterie.transport.fetch.files import FileInfo, describe
-from coterie.transport.fetch.messages import MODEL_BLOCKS, MODEL_LISTING, ModelListing
 from tests.support.fetch_channel import FetchChannel
 from tests.support.llm.chats import transformers
 from tests.support.llm.hub_cache import COMMIT, joined, save_in_hub_cache, save_model

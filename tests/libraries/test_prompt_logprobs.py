@@ -100,6 +100,6 @@ def test_a_split_model_scores_prompts_across_the_loss_of_a_stage(tmp_path):
                 cluster.faults |= faults.pop()
 
         outputs = generate(cluster.engine, [*map(scoring, PROMPTS)], lose_a_stage)
-        assert victim not in cluster.pool.agents
+        assert victim not in cluster.workers.agents
     for index, prompt in enumerate(PROMPTS):
         check(reference, prompt, outputs[2 * index : 2 * index + 2])

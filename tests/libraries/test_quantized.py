@@ -26,7 +26,7 @@ from coterie.llm.quantization.quantized_files import packed_weights
 from coterie.llm.quantization.quantized_model import stored_bits
 from coterie.llm.training.lora_targets import with_adapter
 from coterie.model_split import Shard
-from coterie.shards.causal_lm import ShardOptions, build_shard, stored_names
+from coterie.split.shards.causal_lm import ShardOptions, build_shard, stored_names
 from tests.libraries.families import save_family, transformers
 from tests.libraries.quantized_checkpoints import dequantized, fp8, quantize, save_quantized
 

@@ -21,8 +21,8 @@ from coterie.llm.models import remembered
 from coterie.llm.models.size import trained_layout
 from coterie.machine.files.records import FOLDER_VARIABLE
 from coterie.runs.checkpoints.best_weights import read_score
-from coterie.shards import check, traits
-from coterie.shards.split_size import split_size
+from coterie.split.shards import check, traits
+from coterie.split.shards.split_size import split_size
 from tests.support.llm.chats import write
 from tests.support.llm.finetuning import base_model as base_model
 from tests.support.llm.finetuning import finetune

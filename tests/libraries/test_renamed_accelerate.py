@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from coterie.cluster.transport.control.file_chunks import FileAssembler
+from coterie.cluster.transport.control.messages import DataWarning, SendState, StateChunk
 from coterie.scripts.user_loop.group_agent import GroupAgent
-from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.messages import DataWarning, SendState, StateChunk
 from tests.support.ordered_scripts import (
     MEMBERSHIP,
     STOP,

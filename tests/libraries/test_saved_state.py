@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from coterie.errors import TrainingError
-from coterie.scripts.saved_state import mark_saved_state
+from coterie.scripts.files.saved_state import mark_saved_state
 from tests.support.llm.chats import byte_tokenizer, transformers
 from tests.support.two_folders import TwoFolders
 

@@ -10,6 +10,8 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from coterie.cluster.workers import weights as service
+from coterie.cluster.workers.connected import in_process_agent
 from coterie.data.pretrained import weights_cache
 from coterie.data.pretrained.model_cache import cached_models
 from coterie.data.pretrained.received_models import models_from
@@ -18,8 +20,6 @@ from coterie.data.pretrained.weights_cache import CachedTensor, group_neighbours
 from coterie.data.pretrained.weights_files import TensorInfo
 from coterie.data.pretrained.weights_hub import HubFile
 from coterie.errors import CheckpointError, JobError
-from coterie.stages import weights as service
-from coterie.stages.pool import in_process_agent
 from tests.support.llm.hub_weights import COMMIT, constants
 from tests.support.llm.hub_weights import hub as hub
 from tests.support.llm.language_task import tiny

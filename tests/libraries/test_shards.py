@@ -18,11 +18,11 @@ from coterie.llm.models.size import model_size, trained_layout
 from coterie.llm.models.tiny_copy import tiny_copy
 from coterie.llm.quantization.frozen import FrozenWeight, freeze
 from coterie.model_split import Shard
-from coterie.planner.split.memory import WEIGHT_BYTES
-from coterie.shards import causal_lm
-from coterie.shards.causal_lm import ShardOptions, build_shard, stored_names
-from coterie.shards.check import check_architecture
-from coterie.shards.traits import traits_of
+from coterie.split.planning.memory import WEIGHT_BYTES
+from coterie.split.shards import causal_lm
+from coterie.split.shards.causal_lm import ShardOptions, build_shard, stored_names
+from coterie.split.shards.check import check_architecture
+from coterie.split.shards.traits import traits_of
 from tests.libraries.tiny_models import transformers
 from tests.support.llm.shards import FAMILIES, SPLIT, TOKENS, built, saved
 from tests.support.llm.split_families import sweep

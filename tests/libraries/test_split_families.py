@@ -18,12 +18,12 @@ from coterie.llm.models.size import model_size
 from coterie.llm.models.skeleton import empty_model, new_model
 from coterie.llm.quantization.frozen import FrozenWeight
 from coterie.model_split import Shard
-from coterie.shards import check
-from coterie.shards.causal_lm import ShardOptions, build_shard, stored_names
-from coterie.shards.flow import trace_flow
-from coterie.shards.split_size import split_size
-from coterie.shards.traits import traits_of
-from coterie.stages.training.codecs import LOSSY_CODECS, decode, encode
+from coterie.split.shards import check
+from coterie.split.shards.causal_lm import ShardOptions, build_shard, stored_names
+from coterie.split.shards.flow import trace_flow
+from coterie.split.shards.split_size import split_size
+from coterie.split.shards.traits import traits_of
+from coterie.split.training.codecs import LOSSY_CODECS, decode, encode
 from tests.libraries.families import FAMILIES, save_family, save_full_size_config, transformers
 from tests.support.llm.split_families import whole_model
 

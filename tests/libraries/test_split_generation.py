@@ -10,16 +10,16 @@ import pytest
 from typer.testing import CliRunner
 
 from coterie.cli import app as cli
+from coterie.cluster.workers.wire import Message
+from coterie.cluster.workers.worker import StageContext
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import CheckpointError, JobError
 from coterie.llm.generation.request import GenerationError, Request, Sampling
-from coterie.planner.split import memory
 from coterie.serving.stages import frozen_stages
 from coterie.serving.stages.generation_keeper import SplitSettings
-from coterie.stages.generation.stage import GenerationStage
-from coterie.stages.wire import Message
-from coterie.stages.worker import StageContext
-from tests.stages.network import Network
+from coterie.split.generation.stage import GenerationStage
+from coterie.split.planning import memory
+from tests.split.network import Network
 from tests.support.http_server import serving, wait_until
 from tests.support.llm.generation import tiny
 from tests.support.llm.split_generation import (
@@ -62,9 +62,9 @@ def test_a_frozen_stage_makes_the_engine_unready_until_the_others_have_taken_ove
         cluster.keeper.on_state = lambda: states.append(cluster.engine.is_ready)
         wait_until(lambda: states[-1:] == [True])
         cluster.stuck.add(("b", "where"))
-        wait_until(lambda: cluster.pool.agents["b"].is_frozen and not states[-1])
+        wait_until(lambda: cluster.workers.agents["b"].is_frozen and not states[-1])
         cluster.soon(cluster.join, "c")
-        cluster.soon(cluster.pool.remove, "b")
+        cluster.soon(cluster.workers.remove, "b")
         wait_until(lambda: states[-1])
         check(generate(cluster.engine), tiny())
 
@@ -203,14 +203,14 @@ def test_a_failed_start_ends_its_tasks_without_a_traceback(tmp_path, monkeypatch
         finally:
             await asyncio.sleep(0.2)
 
-    def open_pool():
+    def open_workers():
         tasks.append(asyncio.create_task(end_slowly()))
         return cluster._open()
 
     cluster = Cluster(saved(tmp_path), "a", memory_bytes=1)
     with (
         pytest.raises(JobError, match="memory is missing"),
-        cluster.service.running(open_pool, SplitSettings()),
+        cluster.service.running(open_workers, SplitSettings()),
     ):
         pass
     assert not crashes
@@ -233,7 +233,7 @@ def test_the_openai_client_streams_across_a_loss_and_is_told_about_an_outage(tmp
         cluster.faults["a", "forward"] = "dies"
         chunks = client.completions.create(**options, stream=True)
         assert "".join(chunk.choices[0].text for chunk in chunks) == whole != ""
-        cluster.soon(cluster.pool.remove, "b")
+        cluster.soon(cluster.workers.remove, "b")
         while not cluster.engine.outage:
             time.sleep(0.01)
         with pytest.raises(openai.InternalServerError, match=r"503.*memory is missing"):

@@ -12,12 +12,13 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
-from coterie.agents.whole_model import check_memory_limit
 from coterie.cli import app
+from coterie.cluster.workers.measure import AgentService
+from coterie.cluster.workers.wire import Message
+from coterie.cluster.workers.worker import StageContext
 from coterie.config.job import dump_job
 from coterie.errors import CoterieError
 from coterie.launch.result import RunResult
-from coterie.launch.split.split_choice import is_split
 from coterie.launch.start import choose_trainer
 from coterie.machine.compute import precision
 from coterie.machine.compute.memory_limit import own_limit_bytes
@@ -25,12 +26,11 @@ from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 from coterie.model_split import max_in_flight
 from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.recorder import RunRecorder
-from coterie.shards.causal_lm import CausalShard
-from coterie.stages.measure import AgentService
-from coterie.stages.training import compression
-from coterie.stages.wire import Message
-from coterie.stages.worker import StageContext
-from tests.stages.threads import SLOW, coordinate_here
+from coterie.split.run.choice import is_split
+from coterie.split.run.whole_model import check_memory_limit
+from coterie.split.shards.causal_lm import CausalShard
+from coterie.split.training import compression
+from tests.split.threads import SLOW, coordinate_here
 from tests.support import schedulers as deployed
 from tests.support.deployments import run_deploy
 from tests.support.llm.chats import byte_tokenizer, transformers
@@ -281,7 +281,7 @@ def test_a_whole_model_in_this_process_has_the_memory_limit(root):
 @pytest.mark.slow
 def test_finetune_never_loads_a_whole_model_that_has_no_room(root, threads, monkeypatch):
     monkeypatch.chdir(root)
-    monkeypatch.setattr("coterie.launch.split.split_delivery.free_bytes", lambda device: 0)
+    monkeypatch.setattr("coterie.launch.split_delivery.free_bytes", lambda device: 0)
     monkeypatch.setattr(
         transformers.AutoModelForCausalLM, "from_pretrained", lambda *_, **__: pytest.fail("loaded")
     )

@@ -12,8 +12,14 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from coterie.agents.files.models import ModelReceiver
-from coterie.coordinator.files.models import ModelOffer, ModelProvider
+from coterie.cluster.offers.models import ModelOffer, ModelProvider
+from coterie.cluster.received.models import ModelReceiver
+from coterie.cluster.transport.fetch import download, files
+from coterie.cluster.transport.fetch.endpoint import FetchError, ProviderUnavailable
+from coterie.cluster.transport.fetch.messages import MODEL_LISTING, WEIGHT_BLOCKS
+from coterie.cluster.workers.connected import RemoteAgent, Workers
+from coterie.cluster.workers.weights import WeightsService
+from coterie.cluster.workers.worker import StageContext, StageWorker
 from coterie.data.pretrained.model_cache import cached_models
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import CoterieError
@@ -27,14 +33,8 @@ from coterie.serving.stages.generation_weights import GenerationWeights, base_so
 from coterie.serving.stages.outline import MappedWeights, Outline
 from coterie.serving.stages.service import load_stage, send_layers
 from coterie.serving.stages.stage import PredictionStage
-from coterie.stages.generation.stage import GenerationStage
-from coterie.stages.pool import AgentPool, RemoteAgent
-from coterie.stages.training.language_model import SplitLanguageModel
-from coterie.stages.weights import WeightsService
-from coterie.stages.worker import StageContext, StageWorker
-from coterie.transport.fetch import download, files
-from coterie.transport.fetch.endpoint import FetchError, ProviderUnavailable
-from coterie.transport.fetch.messages import MODEL_LISTING, WEIGHT_BLOCKS
+from coterie.split.generation.stage import GenerationStage
+from coterie.split.training.language_model import SplitLanguageModel
 from tests.support.fetch_channel import FetchChannel, use_cache
 from tests.support.llm.split_generation import save_run, saved
 from tests.support.served_run import NETS, make_run
@@ -58,10 +58,10 @@ class Link:
     """
 
     def __init__(self, channel, max_bytes=math.inf):
-        self.client, self.pool, self.max_bytes = channel.client("ann"), AgentPool(), max_bytes
+        self.client, self.workers, self.max_bytes = channel.client("ann"), Workers(), max_bytes
         self.round_trips = self.received_bytes = 0
         self.open_requests, self.max_open_bytes = [], 0
-        channel.broker.provide(WEIGHT_BLOCKS, self.pool.offered_block)
+        channel.broker.provide(WEIGHT_BLOCKS, self.workers.offered_block)
 
     def request(self, service, body):
         data, arrival = self.client.request(service, body).result(), self.round_trips + 1
@@ -69,7 +69,7 @@ class Link:
         self.max_open_bytes = max(self.max_open_bytes, sum(self.open_requests))
         self.last_block = body
         with pytest.raises(FetchError, match="does not offer"):
-            self.pool.offered_block("bob", body)
+            self.workers.offered_block("bob", body)
 
         def result():
             if self.received_bytes >= self.max_bytes:
@@ -90,18 +90,18 @@ class Link:
             self.round_trips += 1
             return await self.worker.respond(frames)
 
-        self.pool.add(RemoteAgent("bob", pytest.fail))
-        self.pool.add(agent := RemoteAgent("ann", send, is_local=False))
+        self.workers.add(RemoteAgent("bob", pytest.fail))
+        self.workers.add(agent := RemoteAgent("ann", send, is_local=False))
         return agent
 
 
 def pretrained(folder, monkeypatch):
-    monkeypatch.setattr("coterie.stages.weights.local_weights", lambda source: None)
+    monkeypatch.setattr("coterie.cluster.workers.weights.local_weights", lambda source: None)
     return Source.find(saved(folder / "base"))
 
 
 def adapter_run(folder, monkeypatch):
-    monkeypatch.setattr("coterie.stages.generation.stage.choose_shard_runner", unmerged_runner)
+    monkeypatch.setattr("coterie.split.generation.stage.choose_shard_runner", unmerged_runner)
     save_run(folder, lora=4)
     return Source.find(folder / "run")
 

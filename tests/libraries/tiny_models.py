@@ -14,7 +14,7 @@ from torch import Tensor, nn, optim
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.sample_order import SampleOrder
-from tests.agents.conftest import Env
+from tests.rounds.agents.conftest import Env
 
 transformers = pytest.importorskip("transformers", reason="nox -s libraries installs it")
 datasets = pytest.importorskip("datasets", reason="nox -s libraries installs it")

@@ -31,7 +31,7 @@ PIP_CONF = "home/.config/pip/pip.conf"
 UV_TOML = "home/.config/uv/uv.toml"
 JOB = """
 from pathlib import Path
-from coterie.workspaces import overlay, packages
+from coterie.cluster.workspaces import overlay, packages
 
 wanted = packages.Packages(required={"inhouse": "1"}, imports=["inhouse"])
 with overlay.provide(wanted, Path("the cache"), True, bool):

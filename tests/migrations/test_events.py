@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from coterie.coordinator.state.run_report import decision_from_event
 from coterie.migrations.events import migrate_events
+from coterie.rounds.coordinator.state.run_report import decision_from_event
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import follow, read
 from coterie.runs.log.plan_text import is_first_plan, strategy_name

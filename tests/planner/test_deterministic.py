@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.cluster.transport.control import messages as say
 from coterie.errors import JobError, StrategyError
 from coterie.planner.deterministic import check_deterministic, check_script_strategy, fixed_shares
 from coterie.sync.parser import parse
-from coterie.transport.control import messages as say
 from tests.support.refusals import refusal
 
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from coterie.planner.split.memory import fits_whole
-from coterie.planner.split.plan import plan_split
+from coterie.split.planning.memory import fits_whole
+from coterie.split.planning.plan import plan_split
 from tests.support.split_plans import BLOCK, CHAT, MODEL, machines
 
 

@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.launch.lending.added_machine import IdleTimer
 from coterie.machine.host import upgrade
 from coterie.pool.dashboard import DashboardQueue
 from coterie.pool.decision.eligibility import Site
+from coterie.pool.lending.added_machine import IdleTimer
 from coterie.pool.overview import overview, overview_lines
 from coterie.pool.versions import record_version
 from tests.support.virtual_pool import VirtualPool

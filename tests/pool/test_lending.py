@@ -15,9 +15,22 @@ from typer.testing import CliRunner
 
 from coterie.cli import app
 from coterie.cli.machines import join_code
+from coterie.cluster.transport.control.keys import CoordinatorKeys
+from coterie.cluster.transport.control.paired_keys import paired_key
+from coterie.cluster.transport.control.port_forwarder import PAIRING_PORT_VARIABLE, PortForwarder
+from coterie.cluster.transport.pairing import server
+from coterie.cluster.transport.pairing.assignments import Assignment, DeviceState, WorkspaceAccess
+from coterie.cluster.transport.pairing.codes import Code
+from coterie.cluster.transport.pairing.exchange import (
+    Identity,
+    Refused,
+    Request,
+    Session,
+    request_grant,
+)
+from coterie.cluster.transport.pairing.inviter import Inviter
+from coterie.cluster.transport.pairing.store import PairingStore
 from coterie.errors import JobError
-from coterie.launch.lending import lent_devices, lent_process, work_poller
-from coterie.launch.processes import stay
 from coterie.machine.compute import gpu_health, gpu_use
 from coterie.machine.compute.devices import Devices
 from coterie.machine.host import lent_agents
@@ -26,15 +39,7 @@ from coterie.machine.host.pause import describe_pause, lending_folder, set_pause
 from coterie.machine.limits.resources import Gpu
 from coterie.machine.processes.parent_process import is_alive
 from coterie.pool import port
-from coterie.transport.control.keys import CoordinatorKeys
-from coterie.transport.control.paired_keys import paired_key
-from coterie.transport.control.port_forwarder import PAIRING_PORT_VARIABLE, PortForwarder
-from coterie.transport.pairing import server
-from coterie.transport.pairing.assignments import Assignment, DeviceState, WorkspaceAccess
-from coterie.transport.pairing.codes import Code
-from coterie.transport.pairing.exchange import Identity, Refused, Request, Session, request_grant
-from coterie.transport.pairing.inviter import Inviter
-from coterie.transport.pairing.store import PairingStore
+from coterie.pool.lending import lent_devices, lent_process, stay, work_poller
 
 # The key says what the stand-in does.
 AGENT = """
@@ -216,7 +221,9 @@ def test_a_port_in_use_is_reported(setup, monkeypatch):
 def test_equal_host_names_stay_apart_after_a_restart(setup, monkeypatch):
     owners = []
     for key_id in ("01", "02"):
-        monkeypatch.setattr("coterie.transport.pairing.store.machine_id", lambda k=key_id: k)
+        monkeypatch.setattr(
+            "coterie.cluster.transport.pairing.store.machine_id", lambda k=key_id: k
+        )
         join_code.pair(code := setup.code, setup.pool.endpoint, "pi", False, [])
         owners += PairingStore().pairings()
         monkeypatch.setenv("XDG_CONFIG_HOME", str(setup.folder / "second"))

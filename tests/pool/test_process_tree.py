@@ -12,9 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from coterie.launch.lending import background, lent_process, visiting_process
-from coterie.launch.lending.background import Background
-from coterie.launch.lending.lent_process import LentProcess
+from coterie.cluster.workspaces.session import EXIT_FILE, Setup
 from coterie.machine.host import lent_agents
 from coterie.machine.host.identity import machine_id
 from coterie.machine.host.lent_agents import Family
@@ -23,7 +21,9 @@ from coterie.machine.host.stray_processes import StrayProcesses
 from coterie.machine.processes.parent_process import is_alive
 from coterie.pool import time_limit
 from coterie.pool.hosting import BACKGROUND_STOPPED, home_of
-from coterie.workspaces.session import EXIT_FILE, Setup
+from coterie.pool.lending import background, lent_process, visiting_process
+from coterie.pool.lending.background import Background
+from coterie.pool.lending.lent_process import LentProcess
 from tests.support import like_windows, process_checks
 from tests.support.paused_pool import PausedPool, until
 from tests.support.private_network import SOURCES, private_network

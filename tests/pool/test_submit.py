@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
+from coterie.cluster.workspaces.consent import Consent
 from coterie.config.job import dump_job, parse_job
 from coterie.config.user_code import read_sources
 from coterie.config.yaml_io import read_yaml
@@ -22,7 +23,6 @@ from coterie.runs.folder.overview import overview_of
 from coterie.runs.log import events
 from coterie.runs.log.event_log import EventLog
 from coterie.runs.recorder import RunRecorder
-from coterie.workspaces.consent import Consent
 from tests.support.desk import JOB, TASK
 
 

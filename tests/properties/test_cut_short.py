@@ -15,10 +15,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from coterie.config.job import load_job
-from coterie.coordinator.coordinator import Coordinator
 from coterie.errors import CheckpointError, CoterieError
 from coterie.monitor import knowledge_report, log_lines, run_view
 from coterie.planner import explain
+from coterie.rounds.coordinator.coordinator import Coordinator
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.log import event_log
 from coterie.runs.log.audit import audit

@@ -7,7 +7,7 @@ import coterie
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
-from tests.stages.threads import use_threads
+from tests.split.threads import use_threads
 from tests.support.own_model_runs import POINTS, train
 
 pytestmark = pytest.mark.slow

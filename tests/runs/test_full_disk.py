@@ -6,13 +6,13 @@ import errno
 
 import pytest
 
+from coterie.cluster.transport.fetch.progress import check_free_space
 from coterie.errors import JobError
 from coterie.launch.processes.full_disk import is_disk_full
 from coterie.runs import recorder
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.log import events
-from coterie.transport.fetch.progress import check_free_space
 
 
 def run_with_failing_writes(folder, monkeypatch, on_write):

@@ -4,13 +4,13 @@ from pathlib import Path
 import pytest
 
 import coterie
+from coterie.cluster.transport.control.messages import LeaveRequest
 from coterie.monitor.summary_table import summary_rows
 from coterie.runs.folder.overview import overview_of
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.event_log import read
 from coterie.runs.recorder import RunRecorder
-from coterie.transport.control.messages import LeaveRequest
 
 SOURCE = Path(coterie.__file__).parent
 

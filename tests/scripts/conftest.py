@@ -1,3 +1,3 @@
 """Scripts are tested on the same simulated group as agents."""
 
-from tests.agents.conftest import env as env
+from tests.rounds.agents.conftest import env as env

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.slow
 PROLOGUE = """
 import os, shutil, sys
 from pathlib import Path
-from coterie.scripts.agent_folder import AgentFolder
+from coterie.scripts.files.agent_folder import AgentFolder
 end_set_up = AgentFolder(Path("runs/a/.incoming").absolute(), None).watch_script(bool, False, "a")
 """
 STEP = '{"seq": 0, "time_s": 1.0, "kind": "progress"}\n'

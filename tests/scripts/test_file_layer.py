@@ -19,8 +19,8 @@ import safetensors.torch
 import torch
 
 from coterie.runs.folder.written_files import WrittenFiles
-from coterie.scripts import write_watcher
-from coterie.scripts.file_layer import Calls, Policy, intercept
+from coterie.scripts.files import write_watcher
+from coterie.scripts.files.file_layer import Calls, Policy, intercept
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.restore.earlier_files import EarlierFiles
 from coterie.scripts.ranks.restore.observe import Training

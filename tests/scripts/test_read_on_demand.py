@@ -16,12 +16,12 @@ import torch
 from pyarrow import csv, dataset, fs
 from safetensors.torch import load_file, save_file
 
+from coterie.cluster.transport.fetch import shared_folder
 from coterie.errors import TrainingError
-from coterie.scripts import folder_fetch
-from coterie.scripts.read_on_demand import explains
-from coterie.scripts.saved_state import mark_saved_state
-from coterie.scripts.write_watcher import unwatched
-from coterie.transport.fetch import shared_folder
+from coterie.scripts.files import folder_fetch
+from coterie.scripts.files.read_on_demand import explains
+from coterie.scripts.files.saved_state import mark_saved_state
+from coterie.scripts.files.write_watcher import unwatched
 from tests.support.two_folders import TwoFolders, contents
 
 

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from coterie.cluster.transport.control.sample_key import SampleKey
 from coterie.scripts.user_loop.state.replayed_variables import ReplayedVariables
 from coterie.scripts.user_loop.state.script_variables import ScriptVariables
 from coterie.training.serialization import pack_state, unpack_state
-from coterie.transport.control.sample_key import SampleKey
 
 KEY = SampleKey.generate()
 

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pytest
 
 from coterie.runs.folder.written_files import SAVING_FILE, WrittenFiles
-from coterie.scripts import saving
-from coterie.scripts.agent_folder import _guard_set_up
-from coterie.scripts.saving import SavedPaths, paths_being_saved
-from coterie.scripts.write_watcher import WriteWatcher, saving_checkpoint, unwatched
+from coterie.scripts.files import saving
+from coterie.scripts.files.agent_folder import _guard_set_up
+from coterie.scripts.files.saving import SavedPaths, paths_being_saved
+from coterie.scripts.files.write_watcher import WriteWatcher, saving_checkpoint, unwatched
 from tests.support.two_folders import TwoFolders, contents
 
 

@@ -10,20 +10,20 @@ from contextlib import closing
 
 import pytest
 
-from coterie.coordinator.files import script_files
-from coterie.coordinator.files.script_files import FolderHub
+from coterie.cluster.transport.fetch import shared_folder
+from coterie.cluster.transport.fetch.shared_folder import Entry, SharedFolder
 from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
-from coterie.scripts import folder_sync
-from coterie.scripts.folder_sync import FolderSync
-from coterie.transport.fetch import shared_folder
-from coterie.transport.fetch.shared_folder import Entry, SharedFolder
+from coterie.scripts.file_hub import script_files
+from coterie.scripts.file_hub.script_files import FolderHub
+from coterie.scripts.files import folder_sync
+from coterie.scripts.files.folder_sync import FolderSync
 from tests.support.fetch_channel import FetchChannel
 
 PROLOGUE = """
 import os, shutil, sys
 from pathlib import Path
 from coterie.runs.folder.written_files import WrittenFiles
-from coterie.scripts import write_watcher
+from coterie.scripts.files import write_watcher
 write_watcher.MAX_FILES = 20
 files = WrittenFiles(Path.cwd(), Path(sys.argv[1]))
 write_watcher.WriteWatcher(files, lambda: sys.argv[2] == "True").install()
@@ -439,7 +439,7 @@ def test_two_ranks_of_a_machine_can_try_the_same_rename(machines):
 @pytest.mark.parametrize("machine", ["laptop", "desk"])
 def test_results_that_stay_in_a_hidden_folder_of_another_machine_are_named(machines, machine):
     code = """
-        from coterie.scripts.folder_scan import FolderScan
+        from coterie.scripts.files.folder_scan import FolderScan
         write_watcher.current_watcher()._scan = FolderScan(files)
         for name in ("out/.best/model.pt", ".staging/last.pt", ".cache/a"):
             write(name)
@@ -461,7 +461,7 @@ def test_what_other_programs_leave_in_a_hidden_folder_of_another_machine_is_name
         (machines.laptop / name).write_text("old")
     code = """
         import subprocess, time
-        from coterie.scripts.folder_scan import FolderScan
+        from coterie.scripts.files.folder_scan import FolderScan
         time.sleep(0.1)  # The files above must be older than the scan.
         write_watcher.current_watcher()._scan = FolderScan(files)
         for name in (".best/1/model.pt", "a/b/.last/model.pt", ".cache/a", ".idea/a", ".own/a"):

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
+from coterie.cluster.workers.wire import Message
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.choose_batching import model_batching
 from coterie.serving.http.app import Limits, ServingApp
@@ -25,7 +26,6 @@ from coterie.serving.inputs.preprocessing import (
 from coterie.serving.models.torch_model import TorchModel, name_outputs
 from coterie.serving.outputs import predictions
 from coterie.serving.stages.pipeline import StagedModel, Stages, with_batching
-from coterie.stages.wire import Message
 from tests.support.asgi import answer_of, ask
 
 PREDICT = "/v1/models/m:predict"

@@ -15,7 +15,7 @@ import torch
 import yaml
 
 import coterie
-from tests.stages.threads import use_threads
+from tests.split.threads import use_threads
 from tests.support.commands import coterie as run
 from tests.support.delivered import (
     CLASSES,

@@ -12,7 +12,7 @@ from coterie.config.job import parse_job
 from coterie.launch.federate import launch_federation
 from coterie.launch.start.choose_trainer import launch
 from coterie.serving.loading import delivery
-from tests.stages.threads import use_threads
+from tests.split.threads import use_threads
 from tests.support.commands import coterie as command
 from tests.support.delivered import spoil_delivered_models, write_images, write_rows
 

@@ -22,29 +22,30 @@ from typing import Any
 import numpy as np
 import pytest
 
-from coterie.agents.welcome import make_hello, receive_welcome
+from coterie.cluster.transport.control.channel import ControlClient, make_identity
+from coterie.cluster.transport.control.keys import JoinKey
+from coterie.cluster.transport.control.messages import Goodbye
+from coterie.cluster.transport.fetch import messages
+from coterie.cluster.transport.fetch.broker import FetchBroker
+from coterie.cluster.transport.fetch.client import FetchClient
+from coterie.cluster.transport.fetch.files import block_hash
+from coterie.cluster.transport.fetch.shared_folder import OFFERS, Entries, Entry, KnownVersions
+from coterie.cluster.transport.fetch.source_pipe import SAMPLES_SERVICE
+from coterie.cluster.workers.open_workers import WorkerSettings, open_workers
 from coterie.config.job import Job, dump_job
 from coterie.engines.processes.data_source import DataSourceProcess
 from coterie.launch.processes.coordinator_process import CoordinatorProcess
-from coterie.launch.split.split_coordinator import train_split
+from coterie.launch.split_delivery import StageOutputs
+from coterie.rounds.agents.welcome import make_hello, receive_welcome
 from coterie.runs.folder.requests import send_request
 from coterie.runs.recorder import RunRecorder
 from coterie.serving.loading.source import Source
 from coterie.serving.replicas.invitation import Invitation
-from coterie.stages.open_pool import PoolSettings, open_pool
+from coterie.split.run.coordinator import train_split
 from coterie.tasks.building.kinds import load_task_data
 from coterie.tasks.sharing import codec
 from coterie.tasks.sharing.loading import loading_with
 from coterie.tasks.sharing.source import SampleSource
-from coterie.transport.control.channel import ControlClient, make_identity
-from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.messages import Goodbye
-from coterie.transport.fetch import messages
-from coterie.transport.fetch.broker import FetchBroker
-from coterie.transport.fetch.client import FetchClient
-from coterie.transport.fetch.files import block_hash
-from coterie.transport.fetch.shared_folder import OFFERS, Entries, Entry, KnownVersions
-from coterie.transport.fetch.source_pipe import SAMPLES_SERVICE
 
 TIMEOUT_S = 120.0
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -143,7 +144,7 @@ class Project:
 
             self._patch.setattr(RunRecorder, "start", start_and_visit)
             if is_split:
-                train_split(folder, None)
+                train_split(folder, None, StageOutputs.measure)
             else:
                 handlers = {each: signal.getsignal(each) for each in STOP_SIGNALS}
                 try:
@@ -160,10 +161,10 @@ class Project:
             "127.0.0.1:0", source, "best", ships_code, lambda *_: None, tell=told.extend
         )
         models = invitation.model_offer(source.name) if role == "replicas" else None
-        settings = invitation.extend(PoolSettings(()), models)
+        settings = invitation.extend(WorkerSettings(()), models)
 
         async def visit() -> Visit:
-            async with open_pool(settings, lambda *_: None) as pool:
+            async with open_workers(settings, lambda *_: None) as pool:
                 key = settings.keys.join_key
                 return await asyncio.to_thread(self._visit, pool.endpoint, key, " ".join(told))
 

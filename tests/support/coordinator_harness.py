@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.file_chunks import split_file
 from coterie.config.job import CallableRef, Job, TaskSpec
-from coterie.coordinator.coordinator import Coordinator
+from coterie.rounds.coordinator.coordinator import Coordinator
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
-from coterie.transport.control import messages
-from coterie.transport.control.file_chunks import split_file
 
 BATCH, NUM_TRAIN = 32, 640  # 20 rounds an epoch
 # Job settings for a user's script with its own training loop.

@@ -14,10 +14,10 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.cli.deployment import deploy
 from coterie.cli.deployment.deploy_commands import this_program
+from coterie.cluster.workspaces import packages
 from coterie.deploy.check.manifests import Manifest, read_manifests
 from coterie.deploy.check.report import check_together
 from coterie.deploy.check.schemas import Note
-from coterie.workspaces import packages
 
 ROOT = Path(__file__).resolve().parents[2]
 JOB = ROOT / "examples/01_digits/job.yaml"

@@ -4,11 +4,11 @@ import asyncio
 from contextlib import asynccontextmanager
 from functools import partial
 
-from coterie.serving.replicas.pool import ReplicaPool
+from coterie.cluster.transport.control.admission import Admission
+from coterie.cluster.transport.control.keys import CoordinatorKeys
+from coterie.cluster.transport.data.calls import CallAnswerer, CallServer, send_part
 from coterie.serving.replicas.replica import respond
-from coterie.transport.control.admission import Admission
-from coterie.transport.control.keys import CoordinatorKeys
-from coterie.transport.data.calls import CallAnswerer, CallServer, send_part
+from coterie.serving.replicas.router import ReplicaRouter
 
 
 @asynccontextmanager
@@ -26,11 +26,11 @@ async def failing_replicas(apps, num_parts):
             raise ConnectionError
         return response
 
-    pool, tasks = ReplicaPool(server.call), []
+    router, tasks = ReplicaRouter(server.call), []
     for name, app in apps.items():
         answerer = CallAnswerer(server.address, key, name)
         tasks.append(asyncio.create_task(answerer.run(partial(answer, app))))
-        pool.join(await ready.get())
-    yield pool
+        router.join(await ready.get())
+    yield router
     await server.close()
     await asyncio.gather(*tasks)

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from coterie.cluster.transport.control.keys import JoinKey
 from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import parse_job
 from coterie.federation.connection import FederationConnection
@@ -25,7 +26,6 @@ from coterie.federation.terms import describe_terms
 from coterie.launch.federate import launch_federation
 from coterie.runs.folder.requests import send_request
 from coterie.tasks.supervised import Supervised
-from coterie.transport.control.keys import JoinKey
 
 LR = 0.25
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from coterie.transport.control.admission import Admission
-from coterie.transport.control.keys import CoordinatorKeys, JoinKey
-from coterie.transport.control.port_forwarder import PortForwarder, open_listen_socket
-from coterie.transport.fetch.broker import FetchBroker
-from coterie.transport.fetch.client import FetchClient
+from coterie.cluster.transport.control.admission import Admission
+from coterie.cluster.transport.control.keys import CoordinatorKeys, JoinKey
+from coterie.cluster.transport.control.port_forwarder import PortForwarder, open_listen_socket
+from coterie.cluster.transport.fetch.broker import FetchBroker
+from coterie.cluster.transport.fetch.client import FetchClient
 
 
 class FetchChannel(ExitStack):

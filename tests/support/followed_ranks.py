@@ -14,15 +14,15 @@ from pathlib import Path
 
 import torch
 
-from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.errors import CoterieError
+from coterie.rounds.agents.runtime.script_sigterm import script_sigterm
 from coterie.runs.folder.written_files import WrittenFiles
+from coterie.scripts.files.write_watcher import WriteWatcher
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.restore import catch_up, follow, saving
 from coterie.scripts.ranks.restore.follow import following_training
 from coterie.scripts.ranks.restore.peers import Peers
 from coterie.scripts.ranks.restore.quiet import QuietScript
-from coterie.scripts.write_watcher import WriteWatcher
 from tests.support.forks import PATIENCE_S, await_exit, fork
 from tests.support.unchanged_runs import SCRIPTS
 

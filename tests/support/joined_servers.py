@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from coterie.agents.welcome import make_hello, receive_welcome
-from coterie.transport.control.channel import ControlClient, make_identity
+from coterie.cluster.transport.control.channel import ControlClient, make_identity
+from coterie.rounds.agents.welcome import make_hello, receive_welcome
 
 TIMEOUT_S = 30.0
 

@@ -10,10 +10,10 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.profiling.layer_costs import measure_layers
+from coterie.rounds.agents.profiling.layer_costs import measure_layers
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
-from tests.agents.conftest import run_on_virtual_clock
+from tests.rounds.agents.conftest import run_on_virtual_clock
 
 ROWS = torch.randn(40, 8)
 PAIRS = TensorDataset(ROWS, torch.zeros(40, dtype=torch.long))

@@ -8,13 +8,13 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from coterie.agents.runtime import effects
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.file_chunks import FileAssembler
+from coterie.cluster.transport.control.sample_key import SampleKey
 from coterie.launch.start.choose_trainer import script_job
+from coterie.rounds.agents.runtime import effects
 from coterie.scripts.user_loop.group_agent import ScriptContext
 from coterie.scripts.user_loop.script import run_script
-from coterie.transport.control import messages
-from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.sample_key import SampleKey
 
 
 class Relaunched(BaseException):

@@ -1,4 +1,4 @@
-"""Trains the models of `tests/stages/own_models.py`, whole or split."""
+"""Trains the models of `tests/split/own_models.py`, whole or split."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def job_of(task, **keys):
         "seed": 3,
         "until": {"epochs": 2},
         "agents": task.get("stages", 1),
-        "root": str(Path(__file__).parents[1] / "stages"),
+        "root": str(Path(__file__).parents[1] / "split"),
     }
     return parse_job(values | keys)
 

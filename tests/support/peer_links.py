@@ -3,10 +3,10 @@
 import socket
 import time
 
-from coterie.transport.data import peer_link
-from coterie.transport.data.peer_channel import PeerChannel
-from coterie.transport.data.peer_contacts import Contact
-from coterie.transport.data.peer_links import PeerLinks
+from coterie.cluster.transport.data import peer_link
+from coterie.cluster.transport.data.peer_channel import PeerChannel
+from coterie.cluster.transport.data.peer_contacts import Contact
+from coterie.cluster.transport.data.peer_links import PeerLinks
 
 DEADLINE_S = 60.0  # bounds a test that hangs
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from coterie.cluster.transport.control.key_files import write_key_files
 from coterie.runs.log.event_log import read
-from coterie.transport.control.key_files import write_key_files
 from tests.support import warm_start
 from tests.support.desk import COTERIE
 from tests.support.served_run import infer, make_run, save_weights

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from coterie.transport.control.channel import Inbox
-from coterie.transport.control.messages import Membership
-from coterie.transport.data.process_group import PeerToPeerTransport
+from coterie.cluster.transport.control.channel import Inbox
+from coterie.cluster.transport.control.messages import Membership
+from coterie.cluster.transport.data.process_group import PeerToPeerTransport
 
 DEADLINE_S = 60.0  # bounds a test that hangs; none waits for it otherwise
 HERE = "127.0.0.1"

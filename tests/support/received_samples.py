@@ -11,12 +11,12 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.runtime import effects
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.timed_messages import KeepChunks
 from coterie.engines.simulation.simulation import Simulation
 from coterie.leases import chunk_spans
+from coterie.rounds.agents.runtime import effects
 from coterie.tasks.supervised import Supervised
-from coterie.transport.control import messages
-from coterie.transport.control.timed_messages import KeepChunks
 from coterie.world import Device, Link, World
 from tests.support import simulated_jobs
 

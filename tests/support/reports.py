@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie.transport.control import messages
+from coterie.cluster.transport.control import messages
 
 ENDLESS = {"epochs": 1e4}
 

@@ -6,13 +6,13 @@ from collections import deque
 from pathlib import Path
 from queue import Queue
 
-from coterie.agents.runtime import effects
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.file_chunks import FileAssembler
+from coterie.cluster.transport.control.sample_key import SampleKey
 from coterie.errors import Aborted
 from coterie.launch.start.choose_trainer import script_job
+from coterie.rounds.agents.runtime import effects
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
-from coterie.transport.control import messages
-from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.sample_key import SampleKey
 
 PATIENCE_S = 120
 TURN = threading.Lock()  # agents take turns, because they share the global random generators

@@ -2,11 +2,11 @@
 
 from types import SimpleNamespace
 
-from coterie.coordinator.separate.coordinator import SeparateCoordinator
-from coterie.coordinator.state.base_run import Outbox
+from coterie.cluster.transport.control.messages import WhoAreYou
 from coterie.errors import JoinError
 from coterie.launch.in_process.separate_tasks import SeparateTasksEngine
-from coterie.transport.control.messages import WhoAreYou
+from coterie.rounds.coordinator.state.base_run import Outbox
+from coterie.separate.coordinator.coordinator import SeparateCoordinator
 from tests.support.resume_state import resume_state
 
 

@@ -5,15 +5,15 @@ from types import SimpleNamespace
 
 import torch
 
-from coterie.agents.runtime import effects
-from coterie.coordinator.rounds.protocols.choice import make_rounds
-from coterie.coordinator.rounds.script_shares import note_division, script_shares
-from coterie.coordinator.state.run_state import Run
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.step_losses import StepLosses
+from coterie.rounds.agents.runtime import effects
+from coterie.rounds.coordinator.group.script_shares import note_division, script_shares
+from coterie.rounds.coordinator.protocols.choice import make_rounds
+from coterie.rounds.coordinator.state.run_state import Run
 from coterie.scripts.adapters.patching import AdaptedScript, current_script
 from coterie.scripts.user_loop.losses.loss_check import NUM_TRIAL_STEPS
 from coterie.sync.parser import parse
-from coterie.transport.control import messages
-from coterie.transport.control.step_losses import StepLosses
 from tests.support import script_threads
 from tests.support.coordinator_harness import SCRIPT_JOB, make_job
 from tests.support.script_threads import STOP, group, offer, run_agents, steps

@@ -7,10 +7,10 @@ from typing import Any
 import torch
 from hypothesis import strategies as st
 
-from coterie.coordinator.state.agents import STUCK_S
+from coterie.cluster.transport.control.messages import SERVER
 from coterie.engines.simulation.simulation import Simulation
+from coterie.rounds.coordinator.state.agents import STUCK_S
 from coterie.sync.parser import parse
-from coterie.transport.control.messages import SERVER
 
 
 def stays_equal(strategy: str) -> bool:

@@ -76,7 +76,7 @@ def kill_coordinator(launcher_pid):
     children = psutil.Process(launcher_pid).children()
     running = (child for child in children if child.status() != psutil.STATUS_ZOMBIE)
     next(
-        child for child in running if "coterie.launch.split.split_process" in child.cmdline()
+        child for child in running if "coterie.launch.processes.split_process" in child.cmdline()
     ).kill()
 
 

@@ -8,18 +8,18 @@ from types import SimpleNamespace
 
 import pytest
 
+from coterie.cluster.workspaces import messages, remote
+from coterie.cluster.workspaces.consent import Consent
+from coterie.cluster.workspaces.delivery import deliver, set_aside
+from coterie.cluster.workspaces.home import HomeWorkspace
+from coterie.cluster.workspaces.host import WorkspaceHost
+from coterie.cluster.workspaces.offer import WorkspaceOffer
+from coterie.cluster.workspaces.packages import Packages
+from coterie.cluster.workspaces.plan import Plan
+from coterie.cluster.workspaces.verdict import Circumstances
 from coterie.pool import freezing
 from coterie.pool.submission import command_job
 from coterie.runs.folder.written_files import key_of
-from coterie.workspaces import messages, remote
-from coterie.workspaces.consent import Consent
-from coterie.workspaces.delivery import deliver, set_aside
-from coterie.workspaces.home import HomeWorkspace
-from coterie.workspaces.host import WorkspaceHost
-from coterie.workspaces.offer import WorkspaceOffer
-from coterie.workspaces.packages import Packages
-from coterie.workspaces.plan import Plan
-from coterie.workspaces.verdict import Circumstances
 
 
 @pytest.fixture

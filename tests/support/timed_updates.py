@@ -5,11 +5,11 @@ from contextlib import suppress
 import torch
 from torch import nn
 
-from coterie.agents.group.member import GroupMember
-from coterie.agents.group.timed_update import start_update
+from coterie.cluster.transport.control.messages import Membership
+from coterie.rounds.agents.group.member import GroupMember
+from coterie.rounds.agents.group.timed_update import start_update
 from coterie.sync.collective_ops import AllGather, AllToAll
 from coterie.training.learner import LearnerSetup, ModelLearner
-from coterie.transport.control.messages import Membership
 from coterie.types import StepContext
 from tests.support.simulated_jobs import supervised
 

@@ -6,15 +6,15 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import chdir, contextmanager, nullcontext
 from types import SimpleNamespace
 
-from coterie.coordinator.files.script_files import FolderHub
+from coterie.cluster.transport.fetch.endpoint import ProviderUnavailable
 from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
-from coterie.scripts.folder_scan import FolderScan
-from coterie.scripts.folder_sync import FolderSync
+from coterie.scripts.file_hub.script_files import FolderHub
+from coterie.scripts.files.folder_scan import FolderScan
+from coterie.scripts.files.folder_sync import FolderSync
+from coterie.scripts.files.read_on_demand import ReadOnDemand
+from coterie.scripts.files.write_watcher import WriteWatcher, record_after_kill
 from coterie.scripts.ranks.files.barriers import FileBarrier
 from coterie.scripts.ranks.files.folder_uses import FolderUses
-from coterie.scripts.read_on_demand import ReadOnDemand
-from coterie.scripts.write_watcher import WriteWatcher, record_after_kill
-from coterie.transport.fetch.endpoint import ProviderUnavailable
 
 NAMES = ("desk", "laptop")
 FINISHED = SimpleNamespace(wait=lambda timeout_s: True)

@@ -19,6 +19,9 @@ from types import SimpleNamespace
 
 from greenlet import getcurrent, greenlet
 
+from coterie.cluster.transport.pairing.assignments import AgentExit, DeviceState
+from coterie.cluster.workspaces.plan import Plan
+from coterie.cluster.workspaces.tree import name_of
 from coterie.machine.processes import fork_client
 from coterie.pool import hosting, job_process, queued_inference, queued_run, running_jobs
 from coterie.pool.decision.eligibility import Site
@@ -27,9 +30,6 @@ from coterie.pool.port import Machine
 from coterie.pool.queue import Queue, Submission
 from coterie.pool.run_claim import reserve_run
 from coterie.pool.running_jobs import RunningJobs
-from coterie.transport.pairing.assignments import AgentExit, DeviceState
-from coterie.workspaces.plan import Plan
-from coterie.workspaces.tree import name_of
 
 SAVE_EVERY_STEPS = 10
 

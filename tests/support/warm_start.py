@@ -41,7 +41,7 @@ OWN_FOLDERS = [str(ROOT / "src"), str(ROOT)]
 PRELOADED = [
     *("coterie.cli", "coterie.launch.processes.agent_process", "coterie.launch.train"),
     *("coterie.launch.processes.coordinator_process", "coterie.launch.start.choose_trainer"),
-    *("coterie.agents.runtime.executor", "torch._dynamo", "torch._inductor.config", "peft"),
+    *("coterie.rounds.agents.runtime.executor", "torch._dynamo", "torch._inductor.config", "peft"),
     *("coterie.scripts.ranks.restore.follow", "lightning", "transformers.trainer"),
     *("coterie.tasks.building.table_task", "coterie.tasks.fine_tuning", "coterie.tasks.images"),
     *("transformers.models.llama.modeling_llama", "transformers.models.bert.modeling_bert"),
@@ -376,7 +376,7 @@ def _repeat_lookups():
     platform._uname_cache = None
     if (num_threads := os.environ.get("OMP_NUM_THREADS")) != _variables.get("OMP_NUM_THREADS"):
         sys.modules["torch"].set_num_threads(int(num_threads))
-    if channel := sys.modules.get("coterie.transport.control.channel"):
+    if channel := sys.modules.get("coterie.cluster.transport.control.channel"):
         channel._PROCESS_TOKEN = secrets.token_hex(8)
         channel._INHERITED_IDENTITY = os.environ.pop(channel.IDENTITY_VARIABLE, "")
     for name in ("lightning.fabric.utilities.rank_zero", "torchmetrics.utilities.prints"):

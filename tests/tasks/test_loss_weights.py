@@ -17,7 +17,7 @@ from coterie.tasks.loss_weights import own_loss_weight, script_weight
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.sample_order import SampleOrder
-from tests.agents.conftest import Env
+from tests.rounds.agents.conftest import Env
 
 BATCH, NUM = 8, 24
 GENERATOR = torch.Generator().manual_seed(0)

@@ -20,7 +20,7 @@ import torch
 from PIL import Image
 from torch.utils.data import DataLoader
 
-from coterie.coordinator.files.offer import RunOffer
+from coterie.cluster.offers.offer import RunOffer
 from coterie.data.pretrained.model_cache import cached_models
 from coterie.errors import Aborted, CoterieError, JobError, UserCodeError
 from coterie.machine.files import append_file

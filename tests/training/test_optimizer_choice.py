@@ -8,8 +8,8 @@ from torch import nn
 
 from coterie.config.job import parse_job
 from coterie.model_split import Training
-from coterie.stages.training.schedule import HyperparameterSchedule
-from coterie.stages.training.task import optimizer_factory
+from coterie.split.training.schedule import HyperparameterSchedule
+from coterie.split.training.task import optimizer_factory
 from coterie.tasks.hooks import Progress
 from coterie.training.optimizer_choice import with_optimizer
 from coterie.training.optimizer_state import load_optimizer_state, optimizer_state

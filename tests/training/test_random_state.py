@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from coterie.agents.group.member import GroupMember
+from coterie.rounds.agents.group.member import GroupMember
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.random_state import RandomState

@@ -9,12 +9,12 @@ from typing import Any
 
 from coterie.capacity.variants import MIN_NOTABLE_GAIN, Variant, evaluate_variants
 from coterie.config.cluster import Cluster
-from coterie.coordinator.decisions.preferences import refine_first_decision
-from coterie.coordinator.decisions.replanning import with_reachable_quorum
-from coterie.coordinator.state.run_report import decision_to_event
 from coterie.planner import explain
 from coterie.planner.decide import decide
 from coterie.planner.exact import exact_strategies
+from coterie.rounds.coordinator.decisions.preferences import refine_first_decision
+from coterie.rounds.coordinator.decisions.replanning import with_reachable_quorum
+from coterie.rounds.coordinator.state.run_report import decision_to_event
 from coterie.runs.log.event_text import format_duration, format_number
 from coterie.runs.log.plan_text import capitalize
 from coterie.sync.parser import parse

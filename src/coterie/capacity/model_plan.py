@@ -11,9 +11,9 @@ from coterie.config.cluster import Cluster, MachineSpec
 from coterie.errors import JobError
 from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.model_split import DirectLink, ModelSize, SplitPlan, StageMachine, Training
-from coterie.planner.split.memory import PROCESS_BYTES, Work, fits_whole
-from coterie.planner.split.optimizer_bits import is_whole_only_in_8_bits, plan_in_fitting_bits
-from coterie.planner.split.plan import NotEnoughMemory, plan_split
+from coterie.split.planning.memory import PROCESS_BYTES, Work, fits_whole
+from coterie.split.planning.optimizer_bits import is_whole_only_in_8_bits, plan_in_fitting_bits
+from coterie.split.planning.plan import NotEnoughMemory, plan_split
 from coterie.training.optimizer_choice import obstacle_to_8_bits
 
 

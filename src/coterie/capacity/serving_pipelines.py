@@ -17,9 +17,9 @@ from coterie.errors import JobError
 from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.model_split import DirectLink
 from coterie.planner.partition.pipeline_split import TRAINING_MEMORY_FACTOR, quickest_split
-from coterie.planner.split.plan import MIN_GAIN_OF_CHANGE
-from coterie.planner.split.routes import CALL_S
 from coterie.runs.log.event_text import format_duration
+from coterie.split.planning.plan import MIN_GAIN_OF_CHANGE
+from coterie.split.planning.routes import CALL_S
 from coterie.world import Device, Layer, Link, World
 
 

@@ -7,9 +7,9 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from coterie.cluster.transport.control.key_files import make_key_files, write_key_files
+from coterie.cluster.transport.control.keys import write_secret
 from coterie.errors import JobError
-from coterie.transport.control.key_files import make_key_files, write_key_files
-from coterie.transport.control.keys import write_secret
 
 KEYS_FOLDER = "keys"
 SECRET_FILE = "secret.yaml"

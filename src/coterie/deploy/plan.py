@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from coterie.config.data_paths import data_paths
 from coterie.config.job import Job, dump_job
-from coterie.coordinator.state.planning import uses_server
 from coterie.deploy.cluster_job import cluster_job, min_agents
 from coterie.deploy.needs import (
     COORDINATOR_BYTES,
@@ -21,6 +20,7 @@ from coterie.deploy.needs import (
     rounded,
 )
 from coterie.errors import JobError
+from coterie.rounds.coordinator.state.planning import uses_server
 from coterie.sync.parser import parse
 from coterie.sync.real_ranks import unsupported_transform
 

@@ -8,6 +8,11 @@ from collections.abc import Callable
 from pydantic import ValidationError
 
 import coterie
+from coterie.cluster.transport.connection.handshake import Handshake
+from coterie.cluster.transport.control.channel import CONNECT_TIMEOUT_S
+from coterie.cluster.transport.control.encoding import UNKNOWN_VERSION, release_series
+from coterie.cluster.transport.control.guest_channel import GuestClient, Oversized
+from coterie.cluster.transport.control.keys import JoinKey
 from coterie.config.fields import SLUG
 from coterie.errors import JoinError
 from coterie.federation import messages
@@ -23,11 +28,6 @@ from coterie.federation.messages import (
 from coterie.federation.terms import Terms
 from coterie.machine.network.obstacles import unreachable_advice
 from coterie.runs.log.event_text import format_duration, printable
-from coterie.transport.connection.handshake import Handshake
-from coterie.transport.control.channel import CONNECT_TIMEOUT_S
-from coterie.transport.control.encoding import UNKNOWN_VERSION, release_series
-from coterie.transport.control.guest_channel import GuestClient, Oversized
-from coterie.transport.control.keys import JoinKey
 
 POLL_S = 0.5
 

@@ -6,9 +6,9 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import Field, TypeAdapter, ValidationError
 
+from coterie.cluster.transport.control.message_base import Count, NonNegative, WireMessage
 from coterie.errors import CoterieError
 from coterie.runs.log.event_text import printable
-from coterie.transport.control.message_base import Count, NonNegative, WireMessage
 
 MAX_HEADER_BYTES = 1 << 16
 MAX_SAMPLES = 10**9

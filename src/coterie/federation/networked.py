@@ -10,6 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import coterie
+from coterie.cluster.transport.connection.silence import MIN_SILENCE_S, TcpState, silence_limit_s
+from coterie.cluster.transport.control.guest_channel import Arrival, GuestServer, Oversized
+from coterie.cluster.transport.control.key_files import (
+    COORDINATOR_KEY_FILE,
+    guest_key_file,
+    read_key_files,
+)
+from coterie.cluster.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.federation import messages
 from coterie.federation.messages import (
     AskTerms,
@@ -24,10 +32,6 @@ from coterie.federation.privacy_account import UNKNOWN
 from coterie.federation.roster import Roster, Wait
 from coterie.federation.terms import Terms
 from coterie.runs.folder.liveness import mark_alive
-from coterie.transport.connection.silence import MIN_SILENCE_S, TcpState, silence_limit_s
-from coterie.transport.control.guest_channel import Arrival, GuestServer, Oversized
-from coterie.transport.control.key_files import COORDINATOR_KEY_FILE, guest_key_file, read_key_files
-from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 
 POLL_S = 0.1
 # A guest's process is lost after this silence, and its machine sooner. Heartbeats continue while it

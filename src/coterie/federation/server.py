@@ -10,9 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+from coterie.cluster.offers.offer import RunOffer
 from coterie.config.federation import Federation
-from coterie.coordinator.files.offer import RunOffer
-from coterie.coordinator.progress_watch import train_watched
 from coterie.errors import CheckpointError, TrainingError, quoted
 from coterie.federation.aggregation import FederationState
 from coterie.federation.evaluation import OWNER, Evaluation
@@ -22,6 +21,7 @@ from coterie.federation.private_rounds import make_rounds
 from coterie.federation.roster import Roster, Wait, Waits
 from coterie.federation.rounds import RoundResult
 from coterie.migrations.checkpoints import migrate_federation_meta
+from coterie.rounds.coordinator.progress_watch import train_watched
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData

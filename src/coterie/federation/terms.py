@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, Field, ValidationError
 
+from coterie.cluster.transport.control.keys import write_secret
+from coterie.cluster.transport.control.message_base import Count, WireMessage
 from coterie.config.federation import stand_in_data
 from coterie.config.job import Job, parse_job
 from coterie.config.language_model import LanguageModelSpec
@@ -21,8 +23,6 @@ from coterie.migrations.federations import migrate_terms_job
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_text import printable
 from coterie.runs.signature import Shape, Signature
-from coterie.transport.control.keys import write_secret
-from coterie.transport.control.message_base import Count, WireMessage
 from coterie.types import BYTES_PER_VALUE
 
 if TYPE_CHECKING:

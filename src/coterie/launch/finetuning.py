@@ -269,10 +269,10 @@ class Finetuning(ReadyJob):
         from coterie.config.job import load_job
         from coterie.launch.evaluation.probes import can_reuse_model
         from coterie.launch.jobs.finetune import FinetuningJob
-        from coterie.launch.split.optimizer_bits import pin_optimizer_bits
-        from coterie.launch.split.split_choice import is_split
         from coterie.runs.checkpoints.checkpoint import load_resumable
         from coterie.runs.folder.job_runs import JobRuns
+        from coterie.split.run.choice import is_split
+        from coterie.split.run.optimizer_bits import pin_optimizer_bits
 
         job = settings.with_invitation(load_job(path), settings.changed_keys)
         own = JobRuns(job, path, runs, is_generated=True)

@@ -12,7 +12,6 @@ from pathlib import Path
 import psutil
 import torch
 
-from coterie.agents.whole_model import can_train_whole
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.task_specs import SeparateSpec
@@ -26,6 +25,7 @@ from coterie.serving.inputs.made_up_inputs import make_up_inputs
 from coterie.serving.loading.open import OpenedModel
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.torch_model import TorchModel
+from coterie.split.run.whole_model import can_train_whole
 from coterie.training.job_setup import setup_for_task
 from coterie.training.learner import ModelLearner
 

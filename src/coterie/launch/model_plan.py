@@ -23,9 +23,9 @@ from coterie.machine.compute.precision import default_cpu_bits, default_gpu_bits
 from coterie.machine.compute.torch_device import best_device
 from coterie.machine.limits.resources import granted_cores
 from coterie.model_split import Generation, StageMachine, Training
-from coterie.planner.split.memory import PROCESS_BYTES, Work
-from coterie.shards.split_size import split_size
-from coterie.stages.generation.check import check_generation
+from coterie.split.generation.check import check_generation
+from coterie.split.planning.memory import PROCESS_BYTES, Work
+from coterie.split.shards.split_size import split_size
 
 DEFAULT_BATCH = 8
 EXAMPLE_TOKENS = 256

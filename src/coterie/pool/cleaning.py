@@ -8,6 +8,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from coterie.cluster.workspaces import file_links, roles, tree
+from coterie.cluster.workspaces.tree import JOB_MARK, SNAPSHOT_NAME, Item
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError
 from coterie.pool import hosting, job_process
@@ -16,8 +18,6 @@ from coterie.pool.queue import Entry, Queue
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.overview import delete_run
 from coterie.runs.folder.written_files import RECORDS_FOLDER
-from coterie.workspaces import file_links, roles, tree
-from coterie.workspaces.tree import JOB_MARK, SNAPSHOT_NAME, Item
 
 
 def clean(queue: Queue, entries: Sequence[Entry]) -> dict[int, str]:

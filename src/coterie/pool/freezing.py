@@ -16,6 +16,14 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
+from coterie.cluster.workspaces import repository, roles
+from coterie.cluster.workspaces.arguments import named_paths, pattern_of, why_only_on_windows
+from coterie.cluster.workspaces.consent import Consent, private_folder
+from coterie.cluster.workspaces.home import earlier_outputs
+from coterie.cluster.workspaces.packages import add_extras, find_packages
+from coterie.cluster.workspaces.plan import Kind, Plan, workspaces_folder
+from coterie.cluster.workspaces.snapshot import frozen_names, write_snapshot
+from coterie.cluster.workspaces.tree import Tree, is_within, name_of, path_of, scan_project
 from coterie.config.hidden_secrets import SECRETS_VARIABLE
 from coterie.config.installed import needed_packages
 from coterie.config.job import Job
@@ -23,14 +31,6 @@ from coterie.config.user_code import called_names, read_modules, read_sources
 from coterie.errors import JobError
 from coterie.pool.queue import Queue
 from coterie.runs.folder.find_run import reserve_folder
-from coterie.workspaces import repository, roles
-from coterie.workspaces.arguments import named_paths, pattern_of, why_only_on_windows
-from coterie.workspaces.consent import Consent, private_folder
-from coterie.workspaces.home import earlier_outputs
-from coterie.workspaces.packages import add_extras, find_packages
-from coterie.workspaces.plan import Kind, Plan, workspaces_folder
-from coterie.workspaces.snapshot import frozen_names, write_snapshot
-from coterie.workspaces.tree import Tree, is_within, name_of, path_of, scan_project
 
 # Beyond these limits, a workspace links to the project's data. Tasks rarely write any files.
 SCRIPT_LIMITS = {"max_files": 50_000, "max_bytes": 8 * 10**9}

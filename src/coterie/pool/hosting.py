@@ -13,6 +13,22 @@ from collections.abc import Callable, Iterator
 from contextlib import chdir, closing, contextmanager, suppress
 from pathlib import Path
 
+from coterie.cluster.transport.control.admission import Admission
+from coterie.cluster.transport.control.channel import ControlServer
+from coterie.cluster.transport.control.key_files import TOKEN_FILE, read_key_files
+from coterie.cluster.transport.fetch.broker import FetchBroker
+from coterie.cluster.workspaces import tree
+from coterie.cluster.workspaces.delivery import deliver, set_aside, show_new_files, take_back
+from coterie.cluster.workspaces.home import Delivered, HomeWorkspace
+from coterie.cluster.workspaces.host import WorkspaceHost
+from coterie.cluster.workspaces.inside import Location
+from coterie.cluster.workspaces.offer import WorkspaceOffer
+from coterie.cluster.workspaces.overlay import installed_versions
+from coterie.cluster.workspaces.packages import other_versions
+from coterie.cluster.workspaces.plan import place_in
+from coterie.cluster.workspaces.session import REPEAT_S, job_variables, repeat_until
+from coterie.cluster.workspaces.snapshot import link_to_project, private_snapshot
+from coterie.cluster.workspaces.verdict import Verdict, decide, notes
 from coterie.config.hidden_secrets import hide_values, hide_values_in
 from coterie.errors import EXIT_FAILED, JobError
 from coterie.machine.host.lent_agents import follow_umask
@@ -27,22 +43,6 @@ from coterie.runs.checkpoints.staged_files import is_staging
 from coterie.runs.folder.find_run import MACHINES_FILE
 from coterie.runs.folder.run_folder import is_resumable
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
-from coterie.transport.control.admission import Admission
-from coterie.transport.control.channel import ControlServer
-from coterie.transport.control.key_files import TOKEN_FILE, read_key_files
-from coterie.transport.fetch.broker import FetchBroker
-from coterie.workspaces import tree
-from coterie.workspaces.delivery import deliver, set_aside, show_new_files, take_back
-from coterie.workspaces.home import Delivered, HomeWorkspace
-from coterie.workspaces.host import WorkspaceHost
-from coterie.workspaces.inside import Location
-from coterie.workspaces.offer import WorkspaceOffer
-from coterie.workspaces.overlay import installed_versions
-from coterie.workspaces.packages import other_versions
-from coterie.workspaces.plan import place_in
-from coterie.workspaces.session import REPEAT_S, job_variables, repeat_until
-from coterie.workspaces.snapshot import link_to_project, private_snapshot
-from coterie.workspaces.verdict import Verdict, decide, notes
 
 CANCEL_S = 20.0  # in which a cancelled script must have begun to save
 BACKGROUND_STOPPED = (

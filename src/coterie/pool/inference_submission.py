@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from coterie.cluster.workspaces.tree import SNAPSHOT_NAME
 from coterie.config.installed import HUB_MODEL_EXTRAS, REPLICA_PACKAGES, task_extras
 from coterie.config.job import parse_queued_job
 from coterie.config.language_model import LanguageModelSpec
@@ -24,7 +25,6 @@ from coterie.pool.queue import Queue, Submission
 from coterie.pool.run_claim import reserve_run
 from coterie.pool.submission import Request, submit_at_home
 from coterie.serving.loading.source import Source
-from coterie.workspaces.tree import SNAPSHOT_NAME
 
 
 def submit_server(

@@ -20,6 +20,9 @@ from pathlib import Path
 import psutil
 from filelock import BaseFileLock, FileLock, Timeout
 
+from coterie.cluster.transport.control.admission import RUN_KEY_FILE
+from coterie.cluster.transport.control.key_files import TOKEN_FILE, write_key_files
+from coterie.cluster.transport.pairing.assignments import WorkspaceAccess
 from coterie.config.engine import Engine
 from coterie.config.hidden_secrets import hide_values
 from coterie.errors import CoterieError, TrainingError
@@ -38,9 +41,6 @@ from coterie.pool.time_limit import limiting_time
 from coterie.pool.versions import await_own_pool
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.log.event_text import format_duration
-from coterie.transport.control.admission import RUN_KEY_FILE
-from coterie.transport.control.key_files import TOKEN_FILE, write_key_files
-from coterie.transport.pairing.assignments import WorkspaceAccess
 
 ARGUMENTS = ("coterie.cli", "queued-job")
 OUTPUT_FILE = "output.log"

@@ -11,6 +11,8 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from coterie.cluster.transport.pairing.assignments import Assignment, DeviceState
+from coterie.cluster.workspaces.inside import EXIT_CANNOT_RUN
 from coterie.errors import EXIT_REFUSED, CoterieError
 from coterie.machine.host import upgrade
 from coterie.pool import job_process
@@ -26,8 +28,6 @@ from coterie.pool.running_jobs import RunningJobs
 from coterie.pool.sweeps.search import Sweeps
 from coterie.pool.versions import environment_problem
 from coterie.runs.log.event_text import printable
-from coterie.transport.pairing.assignments import Assignment, DeviceState
-from coterie.workspaces.inside import EXIT_CANNOT_RUN
 
 DECIDE_S = 2.0  # between two decisions, unless a job or a device comes or goes
 SILENCE_S = 20.0  # after which a device is absent

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
+from coterie.cluster.transport.pairing.assignments import DeviceState
 from coterie.config.engine import Engine
 from coterie.engines.ray.cluster_probe import listen_address, reach_cluster, watching_nodes
 from coterie.engines.ray.placement import GPU, Node, agent_slots
@@ -26,7 +27,6 @@ from coterie.pool.port import Machine
 from coterie.pool.process import as_only_pool, repeat
 from coterie.pool.queue import Entry, Queue
 from coterie.pool.running_jobs import RunningJobs
-from coterie.transport.pairing.assignments import DeviceState
 
 RAY = "ray"
 NO_SERVERS = "A pool on Ray runs no servers. Start this one with: coterie serve --engine ray"

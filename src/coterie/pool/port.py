@@ -20,8 +20,20 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 
+from coterie.cluster.transport.control.admission import MAX_NAME_LENGTH
+from coterie.cluster.transport.control.port_forwarder import (
+    INVITING_PORT,
+    PAIRING_PORT_VARIABLE,
+    PortForwarder,
+)
+from coterie.cluster.transport.pairing.assignments import Assignment, DeviceState
+from coterie.cluster.transport.pairing.exchange import Grant, Identity, Request
+from coterie.cluster.transport.pairing.inviter import InvitationState
+from coterie.cluster.transport.pairing.pool_inviter import PoolInviter
+from coterie.cluster.transport.pairing.server import PairingServer
+from coterie.cluster.transport.pairing.store import PairingStore, StoredPairing
+from coterie.cluster.transport.pairing.tls import PinnedKeys
 from coterie.errors import JobError
-from coterie.launch.lending.own_machine import LOCK_FILE
 from coterie.machine.compute.gpu_use import YIELD_ABOVE, check_share
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.machine.network.addresses import (
@@ -35,25 +47,13 @@ from coterie.machine.processes.child_process import last_log_line, start_process
 from coterie.machine.processes.python_command import module_command
 from coterie.pool.decision.eligibility import Site
 from coterie.pool.hosts.records import Hosts
+from coterie.pool.lending.own_machine import LOCK_FILE
 from coterie.pool.versions import differs
-from coterie.transport.control.admission import MAX_NAME_LENGTH
-from coterie.transport.control.port_forwarder import (
-    INVITING_PORT,
-    PAIRING_PORT_VARIABLE,
-    PortForwarder,
-)
-from coterie.transport.pairing.assignments import Assignment, DeviceState
-from coterie.transport.pairing.exchange import Grant, Identity, Request
-from coterie.transport.pairing.inviter import InvitationState
-from coterie.transport.pairing.pool_inviter import PoolInviter
-from coterie.transport.pairing.server import PairingServer
-from coterie.transport.pairing.store import PairingStore, StoredPairing
-from coterie.transport.pairing.tls import PinnedKeys
 
 DEFAULT_LISTEN = f"*:{INVITING_PORT}"
 BIND_TIMEOUT_S = 2.0  # A pool that has just been killed may still have the port.
 MAX_HELD_RESPONSES = 16  # Each occupies one of the connections that the port accepts.
-OWN_COMMAND = module_command("coterie.launch.lending.own_machine")
+OWN_COMMAND = module_command("coterie.pool.lending.own_machine")
 OWN_FOLDER = "machine"
 OWN_LOG = "machine.log"
 NAMES_FILE = "device-names.json"

@@ -10,7 +10,7 @@ def preload() -> str:
     for module in ("cli", "pool.job_process", "pool.queued_run", "pool.hosting"):
         importlib.import_module(f"coterie.{module}")
     importlib.import_module("coterie.launch.processes.coordinator_process")
-    importlib.import_module("coterie.coordinator.ranks.coordinator")
+    importlib.import_module("coterie.scripts.ranks.coordinator.coordinator")
     importlib.import_module("torch")
     return ""
 

@@ -10,6 +10,8 @@ from functools import partial
 
 from filelock import FileLock, Timeout
 
+from coterie.cluster.transport.pairing.assignments import Assignment
+from coterie.cluster.workspaces.consent import record_pool_variables
 from coterie.errors import CoterieError, JobError
 from coterie.machine.compute.gpu_use import YIELD_ABOVE
 from coterie.machine.host import upgrade
@@ -21,8 +23,6 @@ from coterie.pool.queue import Queue
 from coterie.pool.running_jobs import RunningJobs
 from coterie.pool.versions import record_version
 from coterie.runs.folder.liveness import mark_alive
-from coterie.transport.pairing.assignments import Assignment
-from coterie.workspaces.consent import record_pool_variables
 
 TICK_S = 0.25
 MAX_TICK_S = 2.0  # After a longer one, the pool was asleep or busy, and its machines not silent.

@@ -27,7 +27,7 @@ from coterie.migrations.inference import migrate_submission
 from coterie.migrations.queue import is_migrated, migrate_device, migrate_queue
 
 if TYPE_CHECKING:
-    from coterie.workspaces.plan import Plan
+    from coterie.cluster.workspaces.plan import Plan
 
 FOLDER_VARIABLE = "COTERIE_POOL"
 PRIORITIES = {"low": -1, "normal": 0, "high": 1}
@@ -398,7 +398,7 @@ def _parse(text: str) -> Submission:
 
 @lru_cache(maxsize=1024)
 def _parse_plan(text: str) -> Plan:
-    from coterie.workspaces.plan import Plan
+    from coterie.cluster.workspaces.plan import Plan
 
     return Plan.model_validate_json(text)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+from coterie.cluster.workspaces.host import POLL_S, WorkspaceHost
+from coterie.cluster.workspaces.messages import Status
 from coterie.config.yaml_io import read_yaml
 from coterie.errors import EXIT_FAILED
 from coterie.machine.processes.child_process import EXIT_INTERRUPTED, last_log_line
@@ -14,8 +16,6 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.process_logs import LOG_SUFFIX, append_line, trim_logs
 from coterie.runs.recorder import RunRecorder
-from coterie.workspaces.host import POLL_S, WorkspaceHost
-from coterie.workspaces.messages import Status
 
 LOG = "agent-0"
 EXIT_MEANINGS = {

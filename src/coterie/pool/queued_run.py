@@ -6,6 +6,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from coterie.cluster.workspaces.plan import Plan, place_in
+from coterie.cluster.workspaces.tree import path_of
 from coterie.config.engine import Engine
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job, dump_job, load_job, parse_queued_job
@@ -29,8 +31,6 @@ from coterie.runs.folder.run_folder import (
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log.event_log import StoredEvents, count_events
 from coterie.runs.recorder import RunRecorder
-from coterie.workspaces.plan import Plan, place_in
-from coterie.workspaces.tree import path_of
 
 POOL_KEYS = ("agents", "listen", "keys_folder", "share_data", "engine")
 

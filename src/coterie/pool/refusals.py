@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from coterie.cluster.workspaces.roles import PYTHON
 from coterie.errors import JobError
 from coterie.pool.freezing import Frozen
-from coterie.workspaces.roles import PYTHON
 
 SHELLS = ("sh", "bash", "dash", "zsh")
 SUGGESTED_PROGRAMS = {".py": "run", ".sh": "bash", ".yaml": "train", ".yml": "train"}

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from coterie.cluster.workspaces.delivery import drop_kept_copies
+from coterie.cluster.workspaces.home import HomeWorkspace
+from coterie.cluster.workspaces.tree import JOB_MARK
+from coterie.cluster.workspaces.verdict import Circumstances, Verdict
 from coterie.errors import JobError
 from coterie.pool.decision.eligibility import Site
 from coterie.pool.queue import Entry, Queue
@@ -11,10 +15,6 @@ from coterie.pool.rivals import store_rivals
 from coterie.pool.run_claim import renew_claim
 from coterie.runs.folder.find_run import EVENTS_FILE, reserve_folder
 from coterie.runs.folder.run_lock import check_unused
-from coterie.workspaces.delivery import drop_kept_copies
-from coterie.workspaces.home import HomeWorkspace
-from coterie.workspaces.tree import JOB_MARK
-from coterie.workspaces.verdict import Circumstances, Verdict
 
 
 def circumstances_of(queue: Queue, entry: Entry, home: HomeWorkspace) -> Circumstances:

@@ -8,12 +8,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from coterie.cluster.workspaces.consent import Consent
 from coterie.errors import JobError
 from coterie.pool.queue import Queue
 from coterie.pool.queue_checks import check_pool_version, chosen_devices
 from coterie.pool.refusals import check_command
 from coterie.pool.submission import Request, describe_offer
-from coterie.workspaces.consent import Consent
 
 MISPLACED_OPTIONS = {"--priority", "--after", "--sweep", "--time-limit"}
 

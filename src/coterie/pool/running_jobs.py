@@ -7,6 +7,9 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from coterie.cluster.transport.control.admission import RUN_KEY_FILE
+from coterie.cluster.transport.control.keys import JoinKey
+from coterie.cluster.transport.pairing.assignments import WorkspaceAccess
 from coterie.config.engine import Engine
 from coterie.errors import CoterieError
 from coterie.machine.network.addresses import (
@@ -24,9 +27,6 @@ from coterie.pool.decision.run_watch import RunWatch
 from coterie.pool.file_stamp import file_stamp
 from coterie.pool.moves import Start
 from coterie.pool.queue import Entry, Queue
-from coterie.transport.control.admission import RUN_KEY_FILE
-from coterie.transport.control.keys import JoinKey
-from coterie.transport.pairing.assignments import WorkspaceAccess
 
 NUM_PORTS = 64  # after the pool's own, so that a firewall needs only one range
 

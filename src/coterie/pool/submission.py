@@ -11,7 +11,12 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from coterie.agents.whole_model import least_whole_bytes
+from coterie.cluster.offers.offer import RunOffer
+from coterie.cluster.transport.fetch.shared_folder import name_files
+from coterie.cluster.workspaces.consent import Consent
+from coterie.cluster.workspaces.roles import CODE, is_code
+from coterie.cluster.workspaces.snapshot import describe_missing_links
+from coterie.cluster.workspaces.tree import path_of
 from coterie.config.data_names import is_on_hub, split_part
 from coterie.config.data_paths import data_paths
 from coterie.config.installed import task_extras
@@ -21,7 +26,6 @@ from coterie.config.named_code import check_named_code
 from coterie.config.overrides import with_overrides
 from coterie.config.run_names import run_name_like
 from coterie.config.support import ignored_settings
-from coterie.coordinator.files.offer import RunOffer
 from coterie.errors import JobError
 from coterie.launch.jobs.open_job import can_ship
 from coterie.launch.start.choose_trainer import check_launch
@@ -36,11 +40,7 @@ from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_folder import is_resumable, resumed_run
 from coterie.runs.log.event_log import WARNING_PREFIX, count_events
 from coterie.runs.log.event_text import printable
-from coterie.transport.fetch.shared_folder import name_files
-from coterie.workspaces.consent import Consent
-from coterie.workspaces.roles import CODE, is_code
-from coterie.workspaces.snapshot import describe_missing_links
-from coterie.workspaces.tree import path_of
+from coterie.split.run.whole_model import least_whole_bytes
 
 
 @dataclass(frozen=True)

@@ -7,10 +7,10 @@ import time
 from functools import lru_cache
 
 import coterie
+from coterie.cluster.transport.control.encoding import version_refusal
 from coterie.errors import JobError
 from coterie.machine.processes.fork_client import is_own_python
 from coterie.pool.queue import Entry, Queue
-from coterie.transport.control.encoding import version_refusal
 
 RECHECK_S = 10.0
 RESTART_S = 60.0  # for which a command waits for a pool that restarts itself
@@ -79,7 +79,7 @@ def environment_problem(entry: Entry, is_replaced: bool) -> str:
 
 @lru_cache(maxsize=32)
 def _version_in(python: str, period: float) -> str:
-    from coterie.workspaces.interpreter import distributions, probe
+    from coterie.cluster.workspaces.interpreter import distributions, probe
 
     try:
         return str(distributions(probe(python).path)["coterie"].version)

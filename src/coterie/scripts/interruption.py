@@ -9,8 +9,8 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable
 
-from coterie.agents.runtime.script_sigterm import script_sigterm
-from coterie.transport.control.messages import StopSignal
+from coterie.cluster.transport.control.messages import StopSignal
+from coterie.rounds.agents.runtime.script_sigterm import script_sigterm
 
 
 class Interruption:

@@ -16,14 +16,14 @@ from typing import NoReturn
 
 import psutil
 
+from coterie.cluster.transport.connection.locator import addresses_environment
+from coterie.cluster.transport.control.channel import ControlClient, identity_environment
+from coterie.cluster.transport.control.keys import JoinKey
+from coterie.cluster.transport.control.rank_messages import Relaunch
 from coterie.machine.files.open_files import flush_open_files
 from coterie.machine.processes.child_process import EXIT_RELAUNCH, RELAUNCH_KEY_VARIABLE
 from coterie.machine.processes.process_replacement import RestartableCommand
 from coterie.machine.processes.python_command import module_command
-from coterie.transport.connection.locator import addresses_environment
-from coterie.transport.control.channel import ControlClient, identity_environment
-from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.rank_messages import Relaunch
 
 RETRY_AFTER_S = 5.0
 

@@ -8,13 +8,17 @@ from typing import NoReturn
 
 import psutil
 
-from coterie.agents.runtime.preemption import before_leaving, exit_without_unwinding, was_terminated
-from coterie.agents.runtime.script_sigterm import script_sigterm
+from coterie.cluster.transport.control.channel import ControlClient
+from coterie.cluster.transport.control.messages import Goodbye
 from coterie.errors import EXIT_TERMINATED
 from coterie.machine.files.open_files import flush_open_files
-from coterie.scripts.write_watcher import current_watcher
-from coterie.transport.control.channel import ControlClient
-from coterie.transport.control.messages import Goodbye
+from coterie.rounds.agents.runtime.preemption import (
+    before_leaving,
+    exit_without_unwinding,
+    was_terminated,
+)
+from coterie.rounds.agents.runtime.script_sigterm import script_sigterm
+from coterie.scripts.files.write_watcher import current_watcher
 
 
 def prepare_suspension(dismissed: threading.Event | None = None) -> None:

@@ -19,6 +19,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from coterie.cluster.transport.control.data_fingerprint import DataFingerprint
+from coterie.cluster.transport.control.messages import SimulatorUse, TaskReady
 from coterie.machine.compute.less_memory import with_less_memory
 from coterie.machine.compute.memory_limit import own_limit_bytes
 from coterie.machine.compute.precision import FLOAT16_REMEDY, slow_dtype
@@ -94,8 +96,6 @@ from coterie.training.sketches import describe_platform
 from coterie.training.started_step import Loss, StartedStep
 from coterie.training.step_scaling import StepScale, can_scale_steps, scaled_step
 from coterie.training.user_loop import CountRound, UserLoop
-from coterie.transport.control.data_fingerprint import DataFingerprint
-from coterie.transport.control.messages import SimulatorUse, TaskReady
 from coterie.types import Batch, Layout
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ from typing import Literal, Protocol
 from torch import nn
 from torch.optim import Optimizer
 
+from coterie.cluster.transport.control.messages import StopSignal
 from coterie.errors import CoterieError, NonFiniteError
 from coterie.leases import Lease, clip_spans, cut_round
-from coterie.transport.control.messages import StopSignal
 
 # Expected samples of this step and of later ones; computed only where batches are prefetched.
 UpcomingBatches = Callable[[], Sequence[Sequence[int]]]

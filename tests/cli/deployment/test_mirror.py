@@ -10,9 +10,9 @@ from http.client import HTTPConnection, HTTPException
 import pytest
 
 from coterie.cli.deployment.mirror import files_of, update, version_of
+from coterie.cluster.transport.mirror import END, make_server
 from coterie.runs.checkpoints.stored_weights import find_weights
 from coterie.runs.signature import read_signature
-from coterie.transport.mirror import END, make_server
 from tests.support.deployments import ROOT
 
 RUN = ROOT / "tests/compat/version_4/orders/runs/orders"

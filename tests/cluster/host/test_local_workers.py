@@ -8,9 +8,9 @@ from itertools import count
 import pytest
 
 from coterie.cluster.host.local_workers import LocalWorkers
+from coterie.cluster.workers.open_workers import WorkerSettings, open_workers
 from coterie.errors import JobError
 from coterie.machine.processes.child_process import EXIT_RELAUNCH
-from coterie.stages.open_pool import PoolSettings, open_pool
 
 
 @dataclass
@@ -62,11 +62,11 @@ def test_a_restart_that_the_machine_refuses_is_tried_again():
 
 
 def test_a_pool_whose_worker_never_connects_is_given_up():
-    settings = PoolSettings(["a"], command=[sys.executable, "-S", "-c", "raise SystemExit(3)"])
+    settings = WorkerSettings(["a"], command=[sys.executable, "-S", "-c", "raise SystemExit(3)"])
     reports = []
 
     async def run():
-        async with open_pool(settings, lambda *report: reports.append(report)):
+        async with open_workers(settings, lambda *report: reports.append(report)):
             pytest.fail("The pool has opened.")
 
     with pytest.raises(JobError, match="a ended with code 3 before it could open"):

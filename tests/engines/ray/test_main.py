@@ -14,11 +14,11 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from coterie.cluster.transport.control.admission import OWN_KEY_FILE
+from coterie.cluster.transport.control.keys import CoordinatorKeys
 from coterie.config.job import parse_job
 from coterie.engines.ray.placement import AgentSlot
 from coterie.errors import JoinError
-from coterie.transport.control.admission import OWN_KEY_FILE
-from coterie.transport.control.keys import CoordinatorKeys
 
 MAIN = "coterie.engines.ray.__main__"
 TASK = {"model": "m:net", "train": "m:train", "test": "m:test"}

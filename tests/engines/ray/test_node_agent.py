@@ -12,12 +12,12 @@ from typing import Any
 import psutil
 import pytest
 
+from coterie.cluster.transport.control.keys import CoordinatorKeys
 from coterie.engines.ray import node_agent as node_agents
 from coterie.engines.ray.node_agent import AgentLaunchSpec, NodeAgent, agent_environment
 from coterie.errors import JoinError
 from coterie.machine.processes.child_process import EXIT_UNKNOWN
 from coterie.machine.processes.parent_process import is_alive
-from coterie.transport.control.keys import CoordinatorKeys
 
 pytestmark = pytest.mark.processes
 PATIENCE_S = 30.0

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from coterie.coordinator.coordinator import Coordinator
-from coterie.coordinator.rounds import schedule
 from coterie.engines.simulation.faults import Fault
+from coterie.rounds.coordinator.coordinator import Coordinator
+from coterie.rounds.coordinator.group import schedule
 from coterie.runs.log import compaction
 from coterie.runs.log.audit import audit
 from tests.support.simulated_jobs import job, play

@@ -14,12 +14,12 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coterie.agents.group import fragment_client
-from coterie.agents.group.fragment_merger import HeldFragment
+from coterie.cluster.transport.control.messages import SERVER
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
+from coterie.rounds.agents.group import fragment_client
+from coterie.rounds.agents.group.fragment_merger import HeldFragment
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
-from coterie.transport.control.messages import SERVER
 from coterie.world import World
 from tests.engines.conftest import Played, job, setup, world
 from tests.support.simulated_faults import Losing, deaths, ends, faults, sound
@@ -189,7 +189,7 @@ def test_rounds_take_as_long_as_predicted(strategy: str) -> None:
 def auto_far_apart(faults: list[Fault]) -> Played:
     """Members that are far apart, with epochs of 20 steps, in a job that needs fixed rounds."""
     where = replace(far_apart(0.1), batch=3)
-    with patch("coterie.coordinator.decisions.replanning.allows_timed", return_value=False):
+    with patch("coterie.rounds.coordinator.decisions.replanning.allows_timed", return_value=False):
         return on(where, "auto", 2.0, faults, batch=3, agents={"use_all": True}, trade_quality=True)
 
 

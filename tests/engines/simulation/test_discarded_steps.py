@@ -7,8 +7,8 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group import queued_steps
 from coterie.engines.simulation.faults import Fault
+from coterie.rounds.agents.group import queued_steps
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.checkpoints.file_data import blocks_of
 from coterie.tasks.supervised import Supervised

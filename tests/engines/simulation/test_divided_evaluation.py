@@ -11,11 +11,11 @@ from safetensors.torch import load
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group import evaluation
-from coterie.agents.profiling import speed
-from coterie.coordinator.coordinator import restore_run
-from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
+from coterie.rounds.agents.group import evaluation
+from coterie.rounds.agents.profiling import speed
+from coterie.rounds.coordinator.coordinator import restore_run
+from coterie.rounds.coordinator.state.run_state import Run
 from coterie.tasks.supervised import Supervised
 from tests.support.simulate import simulate
 from tests.support.simulated_jobs import INPUTS, TARGETS, job, setup, supervised, world

@@ -10,10 +10,10 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group.round_state import PendingReport
 from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
 from coterie.monitor.screen import efficiency
+from coterie.rounds.agents.group.round_state import PendingReport
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup

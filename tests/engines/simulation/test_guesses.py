@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from coterie.coordinator.decisions.guesses import check_guesses
-from coterie.coordinator.state.run_state import Run
+from coterie.cluster.transport.control import messages
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.planner.explain import describe_decisions, explain
-from coterie.transport.control import messages
+from coterie.rounds.coordinator.decisions.guesses import check_guesses
+from coterie.rounds.coordinator.state.run_state import Run
 from tests.support.timed_rounds import (
     assert_weights_match_the_log,
     counting,

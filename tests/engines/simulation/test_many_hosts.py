@@ -6,10 +6,10 @@ from collections import Counter
 import pytest
 
 from benchmarks.pace.scale import MeteredRun
-from coterie.coordinator.state.membership import GroupMembership
+from coterie.cluster.transport.control import group_changes, messages
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
-from coterie.transport.control import group_changes, messages
+from coterie.rounds.coordinator.state.membership import GroupMembership
 from tests.support.timed_rounds import (
     assert_weights_match_the_log,
     counting,

@@ -10,14 +10,14 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
-from coterie.coordinator.decisions.replanning import check_plan
-from coterie.coordinator.state.agents import ABSENCE_LIMIT_S
+from coterie.cluster.transport.control import messages
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
+from coterie.rounds.coordinator.decisions.replanning import check_plan
+from coterie.rounds.coordinator.state.agents import ABSENCE_LIMIT_S
 from coterie.runs.log.audit import audit
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
-from coterie.transport.control import messages
 from coterie.world import Device, Link, World
 from tests.engines.conftest import NUM_TRAIN, adam, job, setup, world
 

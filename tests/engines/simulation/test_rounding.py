@@ -4,10 +4,10 @@ from functools import partial
 
 import pytest
 
-from coterie.agents.group import step, timed_rounds
-from coterie.agents.group.worker import Worker
 from coterie.engines.simulation import simulation
 from coterie.engines.simulation.faults import Fault
+from coterie.rounds.agents.group import step, timed_rounds
+from coterie.rounds.agents.group.worker import Worker
 from tests.support.simulated_jobs import job, play, world
 
 DRIFT = 1 + 2**-21  # in each round, so that 1e-4 is exceeded within 210 rounds

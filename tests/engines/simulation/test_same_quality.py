@@ -9,9 +9,9 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group.drift_probe import DriftProbe
 from coterie.engines.simulation.faults import Fault
 from coterie.planner.cost.drift import MIN_ROUNDS
+from coterie.rounds.agents.group.drift_probe import DriftProbe
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.log.audit import audit
 from coterie.runs.time_account import TimeAccount

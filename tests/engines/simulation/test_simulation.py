@@ -10,18 +10,18 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from coterie.coordinator.coordinator import Coordinator
-from coterie.coordinator.decisions import replanning
+from coterie.cluster.transport.control import messages as messages
+from coterie.cluster.transport.data.in_memory import MemoryTransport, PendingCollective
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation, SimulationResult
 from coterie.planner.cost.communication import profile_of
+from coterie.rounds.coordinator.coordinator import Coordinator
+from coterie.rounds.coordinator.decisions import replanning
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
 from coterie.runs.log.audit import Audit, audit
 from coterie.sync import fragments
 from coterie.sync.parser import parse
 from coterie.training.sample_order import SampleOrder
-from coterie.transport.control import messages as messages
-from coterie.transport.data.in_memory import MemoryTransport, PendingCollective
 from coterie.world import Device
 from tests.engines.conftest import finished_epochs
 from tests.support.refusals import refusal

@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from coterie.coordinator.decisions.outlier_members import record_norms, update_trust
-from coterie.coordinator.rounds.evaluate_and_save import request_checkpoint
-from coterie.coordinator.rounds.survey_links import handle_links
-from coterie.coordinator.state.membership import GroupMembership
+from coterie.cluster.transport.control import messages
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
+from coterie.rounds.coordinator.decisions.outlier_members import record_norms, update_trust
+from coterie.rounds.coordinator.group.evaluate_and_save import request_checkpoint
+from coterie.rounds.coordinator.group.survey_links import handle_links
+from coterie.rounds.coordinator.state.membership import GroupMembership
 from coterie.runs.log.audit import audit
-from coterie.transport.control import messages
 from coterie.world import Link
 from tests.support.received_samples import paced_world, receiving_run
 from tests.support.timed_rounds import (

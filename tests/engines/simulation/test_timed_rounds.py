@@ -13,15 +13,15 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group import queued_steps, step, timed_exchange
-from coterie.agents.group.worker import Worker
-from coterie.agents.runtime import effects
-from coterie.coordinator.rounds import fill_queues, receive_files
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import JobError, StrategyError
 from coterie.leases import count_positions
 from coterie.planner.deterministic import check_deterministic
 from coterie.planner.exact import check_exact
+from coterie.rounds.agents.group import queued_steps, step, timed_exchange
+from coterie.rounds.agents.group.worker import Worker
+from coterie.rounds.agents.runtime import effects
+from coterie.rounds.coordinator.group import fill_queues, receive_files
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.log.audit import audit
 from coterie.sync.parser import parse

@@ -11,12 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from coterie.agents.group import worker as pushing
-from coterie.coordinator.state.agents import STUCK_S
+from coterie.cluster.transport.control.messages import SERVER
 from coterie.engines.simulation.faults import Fault
+from coterie.rounds.agents.group import worker as pushing
+from coterie.rounds.coordinator.state.agents import STUCK_S
 from coterie.sync.parser import parse
 from coterie.training.learner import ModelLearner
-from coterie.transport.control.messages import SERVER
 from tests.support.simulated_faults import Losing, deaths, ends, faults, sound
 
 Play = Callable[..., Any]
@@ -222,7 +222,7 @@ def test_each_committed_push_counts_once_although_the_server_died(
 def test_a_lost_push_or_answer_is_sent_again_and_counts_once(
     played: Play, monkeypatch: pytest.MonkeyPatch, strategy: str
 ) -> None:
-    monkeypatch.setattr("coterie.agents.group.fragment_client.ANSWER_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("coterie.rounds.agents.group.fragment_client.ANSWER_TIMEOUT_S", 1.0)
     pushed = pushes(monkeypatch)
     run = played(strategy, engine=Losing, num_epochs=12.0)
     sound(run, strategy, 12)

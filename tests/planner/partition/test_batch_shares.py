@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.cluster.transport.data.pipeline import schedule_1f1b
 from coterie.errors import JobError
 from coterie.planner.partition.batch_shares import (
     batch_s,
@@ -18,7 +19,6 @@ from coterie.planner.partition.batch_shares import (
     shares_with_all,
     step_s,
 )
-from coterie.transport.data.pipeline import schedule_1f1b
 from coterie.world import Device
 
 times_s = st.floats(0.0, 10.0, allow_subnormal=False)

@@ -9,7 +9,6 @@ from itertools import combinations
 
 import pytest
 
-from coterie.coordinator.decisions.preferences import prefer_current, refine_first_decision
 from coterie.errors import JobError
 from coterie.planner.cost.goodput import predict, shares_for
 from coterie.planner.cost.statistical_efficiency import PRIOR_UNCERTAINTY
@@ -20,6 +19,7 @@ from coterie.planner.partition.pipelines import (
     pipeline_shares,
     pipeline_step_s,
 )
+from coterie.rounds.coordinator.decisions.preferences import prefer_current, refine_first_decision
 from coterie.sync.groups import Pipeline
 from coterie.sync.parser import parse
 from coterie.types import Layout

@@ -3,9 +3,9 @@ import random
 
 import pytest
 
+from coterie.cluster.transport.control.file_chunks import split_file
 from coterie.runs.checkpoints import checkpoint, file_data
 from coterie.runs.checkpoints.file_data import SpooledData, copy_parts
-from coterie.transport.control.file_chunks import split_file
 
 CONTENT = random.Random(0).randbytes(200_000)
 PARTS = [memoryview(CONTENT[:7]), memoryview(b""), memoryview(CONTENT[7:])]

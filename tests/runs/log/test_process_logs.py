@@ -5,8 +5,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from coterie.cluster.transport.control.keys import CoordinatorKeys
 from coterie.runs.log.process_logs import LogLine, LogReader, append_line, list_log_names, trim_logs
-from coterie.transport.control.keys import CoordinatorKeys
 
 
 def test_complete_lines_are_read_once(tmp_path: Path) -> None:

@@ -5,14 +5,14 @@ from types import SimpleNamespace
 import pytest
 import torch.distributed as dist
 
+from coterie.cluster.transport.connection.locator import Locator
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.keys import CoordinatorKeys
+from coterie.cluster.transport.control.rank_messages import RankOrder, RankSlot
+from coterie.cluster.transport.data.address_store import AddressStore
 from coterie.launch.start.choose_trainer import script_job
 from coterie.scripts.ranks import agent, rank_main
 from coterie.scripts.ranks.contract import RunAccess
-from coterie.transport.connection.locator import Locator
-from coterie.transport.control import messages
-from coterie.transport.control.keys import CoordinatorKeys
-from coterie.transport.control.rank_messages import RankOrder, RankSlot
-from coterie.transport.data.address_store import AddressStore
 
 OLD, NEW, OWN = "192.0.2.1", "192.0.2.2", "192.0.2.9"
 SLOT = RankSlot(rank=1, local_rank=0, local_world_size=1, node=1)
@@ -90,7 +90,7 @@ def test_a_machine_that_has_left_has_no_key_to_the_next_attempts_store(monkeypat
 
 def test_a_rank_does_not_report_outages_as_output_of_the_script(monkeypatch, capsys):
     monkeypatch.setattr(Locator, "_shared", {})
-    monkeypatch.setattr("coterie.agents.files.run_files.RunFiles", lambda *_: memoryview(b""))
+    monkeypatch.setattr("coterie.cluster.received.run_files.RunFiles", lambda *_: memoryview(b""))
     key = CoordinatorKeys.make().join_key
     access = RunAccess("127.0.0.1:1", key.text(), "laptop")
     with rank_main._fetching(make_job(), access, SimpleNamespace(warn=print)):

@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 import torch.distributed as dist
 
+from coterie.cluster.transport.fetch import shared_folder
+from coterie.cluster.transport.fetch.endpoint import ProviderUnavailable
+from coterie.cluster.transport.fetch.file_requests import FileRequest
 from coterie.errors import CoterieError
 from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
-from coterie.scripts import folder_scan
+from coterie.scripts.files import folder_scan
+from coterie.scripts.files.write_watcher import WriteWatcher, unwatched
 from coterie.scripts.ranks.files.barriers import wait_for_files
 from coterie.scripts.ranks.files.requests import FileRequestServer
-from coterie.scripts.write_watcher import WriteWatcher, unwatched
-from coterie.transport.fetch import shared_folder
-from coterie.transport.fetch.endpoint import ProviderUnavailable
-from coterie.transport.fetch.file_requests import FileRequest
 from tests.support.two_folders import NAMES, TwoFolders, contents
 
 NUM_SEEDS = 200
@@ -776,7 +776,7 @@ def test_a_lost_machine_may_have_had_a_first_file(run):
 
 @pytest.mark.parametrize("writer", NAMES)
 def test_a_lost_machine_that_used_to_save_may_have_had_a_last_file(run, monkeypatch, writer):
-    monkeypatch.setattr("coterie.coordinator.files.script_files.FILE_TIME_ERROR_NS", -(10**9))
+    monkeypatch.setattr("coterie.scripts.file_hub.script_files.FILE_TIME_ERROR_NS", -(10**9))
     with run.rank(writer):
         write("best.pt")
     run.barrier()

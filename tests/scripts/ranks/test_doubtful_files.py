@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.transport.fetch import shared_folder
+from coterie.cluster.transport.fetch import shared_folder
 from tests.support.two_folders import NAMES, TwoFolders
 
 

@@ -12,14 +12,14 @@ import pytest
 import torch
 from pyarrow import csv
 
+from coterie.cluster.transport.fetch.own_copies import ComparedPaths, DifferingCopies, OwnCopies
 from coterie.config.job import parse_job
-from coterie.coordinator.files.own_copies import CopyChecker
 from coterie.machine.files.read_watch import ReadWatch
 from coterie.runs.folder.written_files import WrittenFiles, new_record, stamp_of
+from coterie.scripts.file_hub.own_copies import CopyChecker
 from coterie.scripts.ranks import own_copies
 from coterie.scripts.ranks.own_copies import OwnCopyGuard
 from coterie.tasks.sharing.loading import trying_own_copy
-from coterie.transport.fetch.own_copies import ComparedPaths, DifferingCopies, OwnCopies
 
 NUM_FILES = 50
 

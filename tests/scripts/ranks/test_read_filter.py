@@ -9,14 +9,14 @@ from contextlib import closing, contextmanager
 
 import pytest
 
+from coterie.cluster.transport.fetch import shared_folder
+from coterie.cluster.transport.fetch.endpoint import FetchError
+from coterie.cluster.transport.fetch.held_reads import LentReads
 from coterie.machine.files.written_paths import can_report_writes, listen_for_writes
 from coterie.runs.folder.written_files import REPORTING_FILE, WORKSPACE_VARIABLE
+from coterie.scripts.files.write_watcher import unwatched
 from coterie.scripts.ranks.files.read_filter import filter_reads
 from coterie.scripts.ranks.files.requests import FileRequestServer
-from coterie.scripts.write_watcher import unwatched
-from coterie.transport.fetch import shared_folder
-from coterie.transport.fetch.endpoint import FetchError
-from coterie.transport.fetch.held_reads import LentReads
 from tests.support.two_folders import TwoFolders, contents
 
 pytestmark = [

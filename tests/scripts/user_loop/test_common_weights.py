@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from coterie.cluster.transport.control import messages
 from coterie.scripts.user_loop.weight_watch import WeightWatch, note_compiled_call
-from coterie.transport.control import messages
 from tests.support.script_threads import STOP, group, offer, run_agents
 
 LOCAL = "chain(Every(4), Reduce(), Outer(1.0))"

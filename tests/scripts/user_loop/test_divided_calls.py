@@ -11,13 +11,13 @@ from torch import nn
 from torch.testing import assert_close
 from torch.utils.data import DataLoader, TensorDataset
 
-from coterie.agents.runtime import effects
+from coterie.cluster.transport.control import messages
 from coterie.errors import JobError
+from coterie.rounds.agents.runtime import effects
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.calls import call_trial, divided_calls, outputs
 from coterie.scripts.user_loop.calls.rows import Arguments
 from coterie.scripts.user_loop.steps.step_collectives import TRAINING
-from coterie.transport.control import messages
 from tests.support.divided_models import Centring, Keeping, Net, Sampling, Squeezing, X, Y, own
 from tests.support.plain_loops import initialised
 from tests.support.script_threads import STOP, ThreadAgent, group, offer, run_agents, steps

@@ -10,7 +10,7 @@ from torch import nn
 from torch.testing import assert_close
 from torch.utils.data import DataLoader, TensorDataset
 
-from coterie.agents.runtime import effects
+from coterie.rounds.agents.runtime import effects
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.calls import divided_evaluation
 from tests.support.divided_models import Centring, Keeping, Net, Sampling, Squeezing, X, Y, own

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler, StepLR
 from torch.utils.data import DataLoader
 
+from coterie.cluster.transport.control import messages
 from coterie.errors import TrainingError
 from coterie.scripts.user_loop.batches.batch_order import BatchOrder
 from coterie.scripts.user_loop.batches.prefetch import fetch_batch
@@ -31,7 +32,6 @@ from coterie.sync import fragments
 from coterie.sync.parser import parse
 from coterie.training.learner import ModelLearner
 from coterie.training.sample_order import SampleOrder
-from coterie.transport.control import messages
 
 
 @dataclass

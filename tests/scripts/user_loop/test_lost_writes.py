@@ -11,14 +11,14 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
+from coterie.cluster.transport.control.messages import RestartNeeded, SendState
 from coterie.errors import TrainingError
 from coterie.runs.folder.written_files import WrittenFiles
+from coterie.scripts.files.write_watcher import WriteWatcher, current_watcher, unwatched
 from coterie.scripts.user_loop.output.program_changes import protect_from_programs
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.training_files import TrainingFiles
-from coterie.scripts.write_watcher import WriteWatcher, current_watcher, unwatched
-from coterie.transport.control.messages import RestartNeeded, SendState
 from tests.support.plain_loops import prepared
 from tests.support.script_threads import STOP, failure, group, late_start, offer, run_agents, steps
 

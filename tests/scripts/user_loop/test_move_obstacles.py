@@ -7,13 +7,13 @@ from queue import SimpleQueue
 import pytest
 import torch
 
+from coterie.cluster.transport.control.messages import MovePrepared, PrepareMove
 from coterie.runs.folder.written_files import WrittenFiles
+from coterie.scripts.files.write_watcher import WriteWatcher
 from coterie.scripts.user_loop.move_obstacles import (
     LoopStatus,
     hand_over,
 )
-from coterie.scripts.write_watcher import WriteWatcher
-from coterie.transport.control.messages import MovePrepared, PrepareMove
 from tests.support.plain_loops import prepared
 from tests.support.script_threads import STOP, ThreadAgent, group, offer, run_agents, steps
 

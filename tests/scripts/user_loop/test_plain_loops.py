@@ -11,10 +11,10 @@ from torch import nn
 from torch.utils import data
 from torch.utils.data import DataLoader, TensorDataset
 
+from coterie.cluster.transport.control import messages
 from coterie.errors import JobError, TrainingError
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.tasks.datasets.passes import seeded_rng
-from coterie.transport.control import messages
 from tests.support.plain_loops import X, fetch_first, initialised, seeded, training, weights_of
 from tests.support.script_threads import STOP, group, offer, run_agents, steps
 

@@ -14,9 +14,9 @@ import torch
 
 from coterie.errors import JobError
 from coterie.runs.folder.written_files import WrittenFiles
+from coterie.scripts.files.write_watcher import WriteWatcher, unwatched
 from coterie.scripts.user_loop.output.restarted_files import RestartedFiles
 from coterie.scripts.user_loop.output.training_files import TrainingFiles
-from coterie.scripts.write_watcher import WriteWatcher, unwatched
 
 
 @pytest.fixture(autouse=True)

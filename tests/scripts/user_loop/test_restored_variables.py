@@ -12,12 +12,12 @@ import torch
 from torch.nn.functional import mse_loss
 from torch.testing import assert_close
 
+from coterie.cluster.transport.control.messages import ChangedVariables, ScriptOutput, SendState
+from coterie.cluster.transport.control.sample_key import SampleKey
 from coterie.errors import JobError
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.snapshot import state_file
-from coterie.transport.control.messages import ChangedVariables, ScriptOutput, SendState
-from coterie.transport.control.sample_key import SampleKey
 from tests.support.plain_loops import X, prepared
 from tests.support.script_threads import (
     STOP,

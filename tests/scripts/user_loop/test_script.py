@@ -12,20 +12,20 @@ import torch
 from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader
 
-from coterie.agents.runtime.raised_error import AgentFailed
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.file_chunks import FileAssembler
+from coterie.cluster.transport.control.messages import OUT_OF_MEMORY, CodeRaised, ScriptEndedEarly
 from coterie.config.best_metric import BestMetric
 from coterie.config.job import Script
 from coterie.config.user_code import write_sources
 from coterie.errors import JobError, TrainingError
 from coterie.machine.limits.cpu_quota import CpuGrant
+from coterie.rounds.agents.runtime.raised_error import AgentFailed
 from coterie.runs.checkpoints.best_weights import BEST_FILE, known_value, read_score
 from coterie.scripts.user_loop import loop
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus
 from coterie.scripts.user_loop.tracked_script import open_run
-from coterie.transport.control import messages
-from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised, ScriptEndedEarly
 from tests.support.ordered_scripts import (
     MEMBERSHIP,
     STOP,
@@ -602,7 +602,7 @@ def run_one_epoch(folder: Path, text: str) -> tuple[str, Orders]:
 def test_an_exact_run_warns_if_an_agent_skips_its_share(
     tmp_path, monkeypatch, exact, batch_ratio, is_warned
 ) -> None:
-    monkeypatch.setattr("coterie.agents.group.step._batch_ratio", lambda *_: batch_ratio)
+    monkeypatch.setattr("coterie.rounds.agents.group.step._batch_ratio", lambda *_: batch_ratio)
     body = """
 scaler = torch.amp.GradScaler("cpu")
 for (x, y), factor in zip(loader, [1.0, torch.inf, 1.0]):

@@ -5,11 +5,11 @@ import io
 import pytest
 from rich.console import Console
 
-from coterie.coordinator.user_scripts import output_events
+from coterie.cluster.transport.control.encoding import encode
 from coterie.monitor.screen import LiveScreen, PlainScreen
+from coterie.rounds.coordinator.user_scripts import output_events
 from coterie.scripts.user_loop.output import script_output
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
-from coterie.transport.control.encoding import encode
 
 
 @pytest.fixture(autouse=True)

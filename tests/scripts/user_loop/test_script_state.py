@@ -15,11 +15,11 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.testing import assert_close
 
+from coterie.cluster.transport.control.messages import SendState
 from coterie.errors import JobError, TrainingError
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.output.script_files import guard_files
 from coterie.scripts.user_loop.state.registered_state import RegisteredState
-from coterie.transport.control.messages import SendState
 from tests.support.plain_loops import prepared
 from tests.support.script_threads import STOP, failure, group, late_start, offer, run_agents, steps
 

@@ -9,7 +9,7 @@ from coterie.serving.http.access import Access
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.body import BodyReader
 from coterie.serving.replicas.front import FrontApp
-from coterie.serving.replicas.pool import ReplicaPool
+from coterie.serving.replicas.router import ReplicaRouter
 from tests.support.asgi import SumModel, answer_of
 
 PREDICT, ROWS = "/v1/models/sums:predict", {"instances": [[1, 2, 3]]}
@@ -23,7 +23,7 @@ PREFLIGHT = {
 
 def front(access):
     app = FrontApp("sums", None, BodyReader(1 << 20, 1 << 20), access)
-    app.pool = ReplicaPool.__new__(ReplicaPool)  # A refused request must not touch it.
+    app.router = ReplicaRouter.__new__(ReplicaRouter)  # A refused request must not touch it.
     return app
 
 

@@ -7,13 +7,13 @@ import json
 
 import pytest
 
+from coterie.cluster.transport.data.calls import CallLost
 from coterie.serving.http.events import PROGRESS
 from coterie.serving.http.response import Refusal, Response
 from coterie.serving.replicas import continuation
 from coterie.serving.replicas.continuation import Continuation
-from coterie.serving.replicas.pool import ReplicaPool, Routing
+from coterie.serving.replicas.router import ReplicaRouter, Routing
 from coterie.serving.replicas.wire import Request, response_frames, status_of
-from coterie.transport.data.calls import CallLost
 
 FULL = "full"
 
@@ -34,13 +34,13 @@ def count_to_six(*plans):
         return response_frames(Response(b""))
 
     async def run():
-        pool = ReplicaPool(call)
-        pool.join("a"), pool.join("b")
+        router = ReplicaRouter(call)
+        router.join("a"), router.join("b")
         request = Request("POST", "/v1/completions", [])
         try:
-            return await Continuation(pool, request, lambda data, _: sent.append(data)).forward()
+            return await Continuation(router, request, lambda data, _: sent.append(data)).forward()
         finally:
-            assert [each["open"] for each in pool.figures().values()] == [0, 0]
+            assert [each["open"] for each in router.figures().values()] == [0, 0]
 
     return status_of(asyncio.run(run())), b"".join(sent)
 
@@ -79,13 +79,13 @@ def test_a_chat_stays_with_its_replica_unless_another_is_much_faster():
 
     async def replica_of(roles, **token_s):
         for name, seconds in token_s.items():
-            load = pool.token_routing.loads[name]
+            load = router.token_routing.loads[name]
             load.busy_s, load.recent_responses, load.alone_s = seconds, 1.0, 0.0
         body = json.dumps({"messages": [{"role": role} for role in roles]}).encode()
-        return (await Continuation(pool, Request("POST", "/", [], body), print).forward())[1]
+        return (await Continuation(router, Request("POST", "/", [], body), print).forward())[1]
 
-    pool, later = ReplicaPool(call), ["user", "assistant", "user"]
-    pool.join("a"), pool.join("b")
+    router, later = ReplicaRouter(call), ["user", "assistant", "user"]
+    router.join("a"), router.join("b")
     assert asyncio.run(replica_of(["user"], a=1.0, b=1.1)) == b"a"
     assert asyncio.run(replica_of(later, a=1.5)) == b"a"
     assert asyncio.run(replica_of(["system", *later])) == b"b"

@@ -9,15 +9,15 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from coterie.cluster.transport.data.calls import CallLost
 from coterie.errors import JobError
 from coterie.serving.http.access import Access
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.body import BodyReader
 from coterie.serving.http.response import CLIENT_LEFT, STOP_WATCHING
 from coterie.serving.replicas.front import FrontApp
-from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.replica import respond
-from coterie.transport.data.calls import CallLost
+from coterie.serving.replicas.router import ReplicaRouter
 from tests.support.asgi import SumModel, ask
 
 REQUEST = {"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 3], "data": [1, 2, 3]}]}
@@ -41,10 +41,10 @@ class Replicas:
 
     @asynccontextmanager
     async def open(self):
-        self.app, self.pool = ServingApp(SumModel()), ReplicaPool(self.call, self.max_wait_s)
+        self.app, self.router = ServingApp(SumModel()), ReplicaRouter(self.call, self.max_wait_s)
         for name in self.names:
-            self.pool.join(name)
-        yield self.pool
+            self.router.join(name)
+        yield self.router
 
 
 def with_front(replicas, play, token="", max_bytes=1 << 16):
@@ -104,7 +104,7 @@ def test_requests_wait_for_a_replica():
     async def play(front):
         waiting = asyncio.create_task(ask(front, "POST", INFER, REQUEST))
         unready = await ask(front, "GET", "/v2/health/ready")
-        replicas.pool.join("late")
+        replicas.router.join("late")
         return unready.status, (await waiting).status, (await ask(front, "GET", "/readyz")).status
 
     assert with_front(replicas, play) == (503, 200, 200)
@@ -164,10 +164,10 @@ def test_the_front_is_not_live_while_all_of_its_replicas_hang():
     async def play(front):
         found = []
         for name, is_hung in (("a", True), ("b", True), ("a", False)):
-            front.pool.set_hung(name, is_hung)
+            front.router.set_hung(name, is_hung)
             found.append((await ask(front, "GET", "/livez")).status)
             assert (await ask(front, "POST", INFER, REQUEST)).status == found[-1]
-        return found, [*front.pool.routing.loads]
+        return found, [*front.router.routing.loads]
 
     assert with_front(Replicas("a", "b"), play) == ([200, 503, 200], ["a"])
 
@@ -183,7 +183,7 @@ def test_a_request_whose_client_leaves_is_dropped_without_an_error():
             await asyncio.sleep(0)
         asking.cancel(CLIENT_LEFT)
         await asyncio.gather(asking, return_exceptions=True)
-        return sent, front.figures.num_by_status.total(), front.pool.routing.loads["a"].num_open
+        return sent, front.figures.num_by_status.total(), front.router.routing.loads["a"].num_open
 
     replicas = Replicas("a")
     assert with_front(replicas, play) == ([], 0, 0)

@@ -7,16 +7,16 @@ from contextlib import closing, contextmanager
 import pytest
 
 from coterie.cluster.host.run_host import RunHost
+from coterie.cluster.transport.control.channel import check_join_key
+from coterie.cluster.transport.control.keys import CoordinatorKeys
+from coterie.cluster.transport.control.messages import Welcome
+from coterie.cluster.workers.open_workers import WorkerSettings
+from coterie.cluster.workers.welcomer import Welcomer
 from coterie.config.job import parse_job
 from coterie.errors import JobError, JoinError
 from coterie.serving.loading.source import Source
 from coterie.serving.replicas.invitation import Invitation
-from coterie.stages.open_pool import PoolSettings
-from coterie.stages.welcomer import Welcomer
 from coterie.tasks.building.allowed_calls import check_calls
-from coterie.transport.control.channel import check_join_key
-from coterie.transport.control.keys import CoordinatorKeys
-from coterie.transport.control.messages import Welcome
 from tests.support.joined_servers import TIMEOUT_S, join
 
 
@@ -39,7 +39,7 @@ def test_the_holder_of_the_key_is_told_what_to_answer(admission):
 
 
 def test_a_name_is_given_once(admission, monkeypatch):
-    monkeypatch.setattr("coterie.stages.welcomer.NAME_WAIT_S", 0)
+    monkeypatch.setattr("coterie.cluster.workers.welcomer.NAME_WAIT_S", 0)
     with pytest.raises(JoinError, match=r"already an agent named pi"):
         join(*admission, "pi")
 
@@ -67,7 +67,7 @@ def test_a_replica_may_join_wherever_the_training_data_is(tmp_path, task):
     keys = {"name": "photos", "optimizer": "torch.optim:SGD", "batch": 1, "until": {"epochs": 1}}
     source = Source(tmp_path, "photos", parse_job({**keys, "task": task, "root": str(tmp_path)}))
     invitation = Invitation("127.0.0.1:0", source, "best", False, print)
-    offer = invitation.extend(PoolSettings(())).full_offer("")
+    offer = invitation.extend(WorkerSettings(())).full_offer("")
     check_calls(parse_job(offer["run"]), (), ())
 
 

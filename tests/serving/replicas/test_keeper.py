@@ -3,10 +3,10 @@
 import asyncio
 import json
 
+from coterie.cluster.transport.data.calls import CallLost
+from coterie.cluster.workers.connected import RemoteAgent, Workers
+from coterie.cluster.workers.wire import FORWARDED, Message
 from coterie.serving.replicas.keeper import ReplicaKeeper
-from coterie.stages.pool import AgentPool, RemoteAgent
-from coterie.stages.wire import FORWARDED, Message
-from coterie.transport.data.calls import CallLost
 
 
 def test_a_request_waits_until_a_replica_returns():
@@ -25,17 +25,17 @@ def test_a_request_waits_until_a_replica_returns():
 
     async def run():
         keeper = ReplicaKeeper(agents, lambda *_: None, None)
-        keeper.pool.max_wait_s = 0.0
+        keeper.router.max_wait_s = 0.0
         keeping = asyncio.create_task(keeper.keep())
         for name in "abc":
             join(name, is_cut_off=True)
-        while len(keeper.pool.routing.loads) < 3:
+        while len(keeper.router.routing.loads) < 3:
             await asyncio.sleep(0)
-        response = await keeper.pool.forward([b"request"])
+        response = await keeper.router.forward([b"request"])
         keeping.cancel()
         return response
 
-    agents = AgentPool()
+    agents = Workers()
     assert asyncio.run(run()) == [b"done"]
 
 
@@ -58,11 +58,11 @@ def test_a_leaving_replica_finishes_its_requests_and_gets_no_new_ones():
         keeper = ReplicaKeeper(agents, lambda *_: None, None)
         keeping = asyncio.create_task(keeper.keep())
         join("old")
-        first = asyncio.create_task(keeper.pool.forward([b"request"]))
+        first = asyncio.create_task(keeper.router.forward([b"request"]))
         await settle()
         agents.note_leaving("old")
         await settle()
-        second = asyncio.create_task(keeper.pool.forward([b"request"]))
+        second = asyncio.create_task(keeper.router.forward([b"request"]))
         await settle()
         join("new")
         assert await second == [b"new"]
@@ -72,7 +72,7 @@ def test_a_leaving_replica_finishes_its_requests_and_gets_no_new_ones():
         await settle()
         keeping.cancel()
 
-    agents = AgentPool()
+    agents = Workers()
     dismissed = []
     agents.send_goodbye = dismissed.append
     may_respond = asyncio.Event()
@@ -93,5 +93,5 @@ def test_a_replica_that_cannot_load_the_model_is_reported():
         keeping.cancel()
         return change
 
-    agents = AgentPool()
+    agents = Workers()
     assert asyncio.run(run()) == ("a", "refused", "Cannot load the model: The disk is full.")

@@ -5,10 +5,10 @@ import json
 
 import pytest
 
+from coterie.cluster.transport.link_probe import LinkEstimate
+from coterie.cluster.workers.connected import RemoteAgent, Workers
+from coterie.cluster.workers.wire import Message
 from coterie.serving.stages import frozen_stages
-from coterie.stages.pool import AgentPool, RemoteAgent
-from coterie.stages.wire import Message
-from coterie.transport.link_probe import LinkEstimate
 
 NUM_CHECKS = 100
 
@@ -30,7 +30,7 @@ def test_the_checks_until_a_stage_is_frozen(response, open_bytes, num_checks):
         return [b"", json.dumps(response).encode()]
 
     async def play():
-        pool, agent = AgentPool(), RemoteAgent("a", send, link=LinkEstimate(0.0, 1e6))
+        pool, agent = Workers(), RemoteAgent("a", send, link=LinkEstimate(0.0, 1e6))
         pool.add(agent)
         if open_bytes:
             pool.start(agent.call("predict.run", Message(data=bytes(open_bytes))))

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
+from coterie.cluster.transport.data.calls import CallLost
+from coterie.cluster.workers.connected import RemoteAgent
+from coterie.cluster.workers.wire import Message
 from coterie.serving.stages.pipeline import Stages
-from coterie.stages.pool import RemoteAgent
-from coterie.stages.wire import Message
-from coterie.transport.data.calls import CallLost
 
 
 def test_a_pipeline_with_a_lost_stage_gives_the_others_no_work():

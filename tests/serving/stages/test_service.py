@@ -10,6 +10,8 @@ from functools import partial
 
 import pytest
 
+from coterie.cluster.transport.data.calls import CallLost
+from coterie.cluster.workers.connected import Workers, in_process_agent
 from coterie.errors import JobError
 from coterie.serving.http.response import Refusal
 from coterie.serving.loading.source import Source
@@ -17,8 +19,6 @@ from coterie.serving.replicas.wire import Request, response_from_frames
 from coterie.serving.stages import frozen_stages, service, stage
 from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
 from coterie.serving.stages.service import PipelineKeeper, StageSettings
-from coterie.stages.pool import AgentPool, in_process_agent
-from coterie.transport.data.calls import CallLost
 from tests.support.served_run import PATH, REQUEST, make_run, save_weights
 
 ONE_LAYER_BYTES = 30  # each takes 16
@@ -32,7 +32,7 @@ class Machines:
         self.workers, self.changes, self.faults = {}, [], {}
         self.turn = asyncio.Lock()
         settings = StageSettings(self.outline, num_stages, can_grow)
-        agents = AgentPool(on_change=lambda *change: self.changes.append(change))
+        agents = Workers(on_change=lambda *change: self.changes.append(change))
         self.keeper = PipelineKeeper(agents, settings, self.weights(), lambda *_: None)
 
     def weights(self):
@@ -60,13 +60,13 @@ class Machines:
             return [json.dumps([fault]).encode()] if fault else await respond(frames)
 
     async def pipelines(self, num):
-        while len(self.keeper.pool.routing.loads) != num:
+        while len(self.keeper.router.routing.loads) != num:
             await asyncio.sleep(0.001)
-        return sorted(sorted(name.split("+")) for name in self.keeper.pool.routing.loads)
+        return sorted(sorted(name.split("+")) for name in self.keeper.router.routing.loads)
 
     async def infer(self):
         request = Request("POST", PATH, [], json.dumps(REQUEST).encode())
-        answer = response_from_frames(await self.keeper.pool.forward(request.frames()))
+        answer = response_from_frames(await self.keeper.router.forward(request.frames()))
         body = json.loads(answer.body)
         return (
             body["outputs"][0]["data"] if answer.status == 200 else (answer.status, body["error"])
@@ -111,7 +111,7 @@ def test_a_frozen_stage_makes_the_server_unready_until_it_responds(serve, monkey
     async def play(machines):
         machines.join("pi")
         await machines.pipelines(1)
-        pool, agent = machines.keeper.pool, machines.keeper.agents.agents["pi"]
+        pool, agent = machines.keeper.router, machines.keeper.agents.agents["pi"]
         thawed, respond = asyncio.Event(), agent.send
 
         async def frozen(frames):
@@ -204,7 +204,7 @@ def test_weights_that_cannot_be_stored_leave_the_old_ones_answering(serve, caplo
         machines.keeper.use(machines.weights())
         while "disk full" not in caplog.text + str(machines.changes):
             await asyncio.sleep(0.001)
-        assert machines.keeper.pool.routing.loads
+        assert machines.keeper.router.routing.loads
         assert await machines.infer() == [2, 4]
 
     serve(play)

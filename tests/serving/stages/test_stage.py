@@ -12,13 +12,13 @@ import torch
 import yaml
 from safetensors.torch import save_file
 
+from coterie.cluster.workers.connected import in_process_agent
 from coterie.serving.loading.open import open_model
 from coterie.serving.loading.source import Source
 from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
 from coterie.serving.stages.pipeline import StagedModel, Stages
 from coterie.serving.stages.service import load_stage, send_layers
 from coterie.serving.stages.stage import PredictionStage, write_order
-from coterie.stages.pool import in_process_agent
 
 pytestmark = pytest.mark.slow
 

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 
+from coterie.cluster.workers.wire import Message
 from coterie.data.samples.arrays import TensorSpec
 from coterie.serving.inputs.preprocessing import Preprocessing
 from coterie.serving.models.torch_model import TorchModel
 from coterie.serving.stages.pipeline import StagedModel, Stages
-from coterie.stages.wire import Message
 
 
 def test_parts_follow_one_another_and_come_back_in_order():

@@ -6,7 +6,7 @@ import threading
 
 
 def hang(module, inputs):
-    for name in ("coterie.stages.worker", "coterie.serving.batching"):
+    for name in ("coterie.cluster.workers.worker", "coterie.serving.batching"):
         if name in sys.modules:
             sys.modules[name].CHECK_S = 0.001  # Each check still counts as a second.
     threading.Event().wait()

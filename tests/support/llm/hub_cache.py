@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from coterie.agents.files.run_files import RunFiles
-from coterie.coordinator.files.models import ModelOffer, ModelProvider
+from coterie.cluster.offers.models import ModelOffer, ModelProvider
+from coterie.cluster.received.run_files import RunFiles
 from tests.support.fetch_channel import FetchChannel, use_cache
 from tests.support.llm.chats import byte_tokenizer, transformers
 

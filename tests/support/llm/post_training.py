@@ -12,8 +12,8 @@ import torch.nn.functional as F
 from coterie.config.job import parse_job
 from coterie.launch.start.choose_trainer import launch
 from coterie.llm.training_data.chat_examples import IGNORED
-from coterie.stages.training.learner import SplitLearner
-from tests.stages.threads import SLOW, use_threads
+from coterie.split.training.learner import SplitLearner
+from tests.split.threads import SLOW, use_threads
 from tests.support.llm.chats import CHATML, byte_tokenizer, transformers, write
 
 peft = pytest.importorskip("peft")

@@ -7,7 +7,7 @@ import torch
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.model_split import Shard
-from coterie.shards.causal_lm import ShardOptions, build_shard
+from coterie.split.shards.causal_lm import ShardOptions, build_shard
 from tests.libraries.tiny_models import SIZES, transformers
 
 GROUPED = {"num_key_value_heads": 1, "head_dim": 8}

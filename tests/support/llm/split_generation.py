@@ -10,20 +10,20 @@ import torch
 import yaml
 from safetensors.torch import save_file
 
+from coterie.cluster.workers.connected import Workers, in_process_agent
+from coterie.cluster.workers.weights import WeightsService
 from coterie.config.language_model import LoraSpec
 from coterie.llm.generation import linear
 from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.request import Request, Sampling
 from coterie.llm.models.model import adapter_weights, with_adapter
 from coterie.model_split import StageMachine
-from coterie.planner.split import memory
 from coterie.serving.loading.source import Source
 from coterie.serving.stages import generation_keeper, generation_service
 from coterie.serving.stages.generation_keeper import SplitSettings
 from coterie.serving.stages.generation_service import GenerationService
-from coterie.stages.generation.stage import GenerationStage
-from coterie.stages.pool import AgentPool, in_process_agent
-from coterie.stages.weights import WeightsService
+from coterie.split.generation.stage import GenerationStage
+from coterie.split.planning import memory
 from tests.support.llm.generation import tiny, words
 
 PATIENCE_S = 120
@@ -66,13 +66,13 @@ class Cluster:
 
     @asynccontextmanager
     async def _open(self):
-        self.pool, self.soon = AgentPool(), asyncio.get_running_loop().call_soon_threadsafe
+        self.workers, self.soon = Workers(), asyncio.get_running_loop().call_soon_threadsafe
         self._turn = asyncio.Lock()
         for name in self.names:
             self.join(name)
             if self.network:
-                await self.pool.routes.measure(self.pool.agents[name])
-        yield self.pool
+                await self.workers.routes.measure(self.workers.agents[name])
+        yield self.workers
 
     def join(self, name):
         create = self.network.agent if self.network else in_process_agent
@@ -83,7 +83,7 @@ class Cluster:
             if key[1] != "where":  # The health check asks that once a second.
                 self.calls.append(key)
             if (fault := self.faults.pop(key, None)) == "dies":
-                self.pool.remove(name)
+                self.workers.remove(name)
             if key in self.stuck:
                 await asyncio.Future()
             # transformers builds one model at a time in a process.
@@ -91,7 +91,7 @@ class Cluster:
                 return [b'["out of memory", true]'] if fault else await respond(frames)
 
         agent.send = send
-        self.pool.add(agent, StageMachine(name, self.memory_bytes, 0, 1e9, 1e9))
+        self.workers.add(agent, StageMachine(name, self.memory_bytes, 0, 1e9, 1e9))
 
 
 def saved(folder, kind="llama", **changes):

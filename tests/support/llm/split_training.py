@@ -12,7 +12,7 @@ from coterie.launch.start.choose_trainer import launch
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents
 from coterie.training.sharded_state import trained_tensors
-from tests.stages.threads import use_threads
+from tests.split.threads import use_threads
 from tests.support.llm.chats import byte_tokenizer, transformers, write
 
 SCHEDULERS = "torch.optim.lr_scheduler"

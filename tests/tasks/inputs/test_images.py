@@ -15,12 +15,12 @@ import torch
 import torch.nn.functional as F
 from PIL import Image
 
-from coterie.agents.runtime.raised_error import describe_raised
 from coterie.config.images_spec import ImagesSpec
 from coterie.data.pretrained import model_cache
 from coterie.data.samples import image_cache
 from coterie.errors import CheckpointError, JobError
 from coterie.machine.files import cache_space
+from coterie.rounds.agents.runtime.raised_error import describe_raised
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, CheckpointWriter
 from coterie.tasks import images

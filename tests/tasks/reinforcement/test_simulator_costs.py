@@ -10,13 +10,13 @@ import pytest
 import torch
 
 import coterie
-from coterie.agents.separate import agent
 from coterie.config.best_metric import BestMetric
 from coterie.errors import JobError
 from coterie.launch.evaluate import TrainedAgent
 from coterie.launch.in_process import single_device
 from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.runs.limits import Limits
+from coterie.separate.agents import agent
 from coterie.tasks.building.kinds import validate_task
 from coterie.tasks.reinforcement import Adam
 from coterie.tasks.reinforcement.episodes import Episodes

@@ -38,9 +38,9 @@ def keys(
         coterie up job.yaml --keys keys --listen 0.0.0.0:7000 --continue
     """
     with command_output(as_json) as write_output:
+        from coterie.cluster.transport.control.key_files import write_key_files
         from coterie.config.job import load_job
         from coterie.runs.log.event_text import join_some
-        from coterie.transport.control.key_files import write_key_files
 
         federation = load_job(job).federation if job else None
         written = write_key_files(folder, federation.names if federation else ())

@@ -103,12 +103,12 @@ class DeployOptions:
         """Estimate the resources of each agent, which holds the whole model or a shard of it."""
         from coterie.deploy.cluster_job import cluster_job
         from coterie.deploy.needs import StageNeeds
-        from coterie.launch.split.split_choice import is_split
+        from coterie.split.run.choice import is_split
 
         limit_bytes = job.agents.memory
         if not is_split(cluster_job(job, job.root, num_agents, memory_bytes=limit_bytes)):
             return self.job_needs(job, on_gpu, math.ceil((job.ranks or 1) / num_agents))
-        from coterie.launch.split.split_needs import assume_stage_needs, predict_stage_needs
+        from coterie.launch.split_needs import assume_stage_needs, predict_stage_needs
 
         num_stages = getattr(job.task, "stages", None) or num_agents
         found = self.needs(lambda: predict_stage_needs(job, num_stages), on_gpu)

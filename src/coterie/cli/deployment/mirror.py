@@ -31,7 +31,7 @@ def mirror(
 ) -> None:
     """Serve a run's weights to replicas. With `--from`, keep copying them from another pod."""
     with command_output(as_json=False):
-        from coterie.transport.mirror import make_server
+        from coterie.cluster.transport.mirror import make_server
 
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
         token = token_file.read_text().strip()
@@ -51,7 +51,7 @@ def update(run: Path, sources: Sequence[str], token: str, version: str) -> tuple
 
     The other sources only replace the first one while there is no copy, as theirs may be older.
     """
-    from coterie.transport.mirror import update_copy
+    from coterie.cluster.transport.mirror import update_copy
 
     problems = []
     for source in sources[:1] if run.exists() else sources:

@@ -106,9 +106,9 @@ def _check_unambiguous(names: list[str], folders: list[Path], runs: Path) -> Non
 
 def _folders(name: str, runs: Path) -> list[Path]:
     """Return the run folders of a name, including those of which only a job's remains are left."""
+    from coterie.cluster.workspaces.tree import JOB_MARK
     from coterie.pool.control import resolve
     from coterie.pool.queue import Queue
-    from coterie.workspaces.tree import JOB_MARK
 
     if not is_run(name, runs):
         with suppress(JobError):

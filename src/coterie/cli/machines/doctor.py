@@ -110,8 +110,8 @@ def _show_progress(name: str) -> None:
 
 
 def _check_run(address: str, key_option: str | None) -> Any:
-    from coterie.transport.control.diagnosis import diagnose_connection
-    from coterie.transport.control.keys import JoinKey
+    from coterie.cluster.transport.control.diagnosis import diagnose_connection
+    from coterie.cluster.transport.control.keys import JoinKey
 
     key = _read_key(key_option) if key_option else None
     return diagnose_connection(address, JoinKey.read(key) if isinstance(key, Path) else key)

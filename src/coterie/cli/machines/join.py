@@ -24,8 +24,8 @@ from coterie.machine.host.lent_agents import follow_lender
 from coterie.machine.processes.child_process import RELAUNCH_KEY_VARIABLE
 
 if TYPE_CHECKING:
+    from coterie.cluster.transport.control.keys import JoinKey
     from coterie.launch.processes.join_settings import LendSettings
-    from coterie.transport.control.keys import JoinKey
 
 KeyOption = Annotated[
     str | None,
@@ -253,7 +253,7 @@ def stand_by(
 
 def _read_key(text_or_path: str | None) -> Path | JoinKey:
     """Interpret `--key` as the key itself, as a path, or as `-` for standard input."""
-    from coterie.transport.control.keys import JoinKey
+    from coterie.cluster.transport.control.keys import JoinKey
 
     if not text_or_path:
         raise JobError("A key is needed to join. Add --key with the key that the run printed.")

@@ -10,20 +10,20 @@ from functools import cache, partial
 from pathlib import Path
 
 from coterie.cli.machines.pairings import describe_pairing
+from coterie.cluster.transport.connection.multicast import find_run
+from coterie.cluster.transport.control.keys import JoinKey
+from coterie.cluster.transport.pairing.codes import Code
+from coterie.cluster.transport.pairing.exchange import Grant, Identity, Refused, Request
+from coterie.cluster.transport.pairing.redeem import SEARCH_S, OnWait, discover_and_redeem, redeem
+from coterie.cluster.transport.pairing.store import PairingStore, RedeemedCode, StoredPairing
+from coterie.cluster.transport.pairing.tls import OwnKey, PinnedKeys
 from coterie.errors import JoinError
 from coterie.launch.display.waiting import wait_until
-from coterie.launch.processes.stay import StayingMachine
 from coterie.machine.host import upgrade
 from coterie.machine.host.identity import machine_id
 from coterie.machine.network.addresses import is_listening
+from coterie.pool.lending.stay import StayingMachine
 from coterie.runs.log.event_log import WARNING_PREFIX
-from coterie.transport.connection.multicast import find_run
-from coterie.transport.control.keys import JoinKey
-from coterie.transport.pairing.codes import Code
-from coterie.transport.pairing.exchange import Grant, Identity, Refused, Request
-from coterie.transport.pairing.redeem import SEARCH_S, OnWait, discover_and_redeem, redeem
-from coterie.transport.pairing.store import PairingStore, RedeemedCode, StoredPairing
-from coterie.transport.pairing.tls import OwnKey, PinnedKeys
 
 INSTALLING_S = 3.0
 ACCEPTS_CODE = (

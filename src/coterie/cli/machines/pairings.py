@@ -11,7 +11,7 @@ from coterie.errors import JobError
 from coterie.machine.console.shell_commands import shell_words
 
 if TYPE_CHECKING:
-    from coterie.transport.pairing.store import StoredPairing
+    from coterie.cluster.transport.pairing.store import StoredPairing
 
 
 def pairings(
@@ -29,7 +29,7 @@ def pairings(
         coterie pairings --revoke laptop
     """
     with command_output(as_json) as write_output:
-        from coterie.transport.pairing.store import PairingStore
+        from coterie.cluster.transport.pairing.store import PairingStore
 
         if revoke is None:
             found = PairingStore().pairings()

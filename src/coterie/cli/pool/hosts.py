@@ -120,9 +120,9 @@ def add(
 
 
 def _wanted_host(destination: str, options: HostOptions) -> Host:
+    from coterie.cluster.transport.control.admission import to_agent_name
     from coterie.machine.compute.memory_limit import parse_size
     from coterie.pool.hosts.records import Host
-    from coterie.transport.control.admission import to_agent_name
 
     if options.name and to_agent_name(options.name) != options.name:
         raise JobError("A machine's name has up to 64 letters, digits, dots and hyphens.")

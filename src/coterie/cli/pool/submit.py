@@ -181,8 +181,8 @@ class SubmitOptions:
 
     def settings(self, words: list[str], runs: Path) -> SubmitSettings:
         """Return the settings with which this command line is queued."""
+        from coterie.cluster.workspaces.consent import Consent
         from coterie.pool.request_checks import SubmitSettings
-        from coterie.workspaces.consent import Consent
 
         return SubmitSettings(
             words=words,

@@ -38,8 +38,8 @@ def _has_terminal() -> bool:
 
 def _unsent_paths(job: Job) -> list[str]:
     """Return the existing files and folders in the script's arguments that are no inputs."""
-    from coterie.workspaces.arguments import named_paths
-    from coterie.workspaces.tree import is_within, name_of, path_of
+    from coterie.cluster.workspaces.arguments import named_paths
+    from coterie.cluster.workspaces.tree import is_within, name_of, path_of
 
     assert job.script is not None
     inputs = [*map(name_of, job.engine.inputs or ())]

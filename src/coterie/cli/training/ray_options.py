@@ -47,7 +47,7 @@ class RayOptions:
         from coterie.config.yaml_io import write_inline
 
         if self.secret:  # A mistyped value must reach neither a job file nor an error message.
-            from coterie.workspaces.consent import Consent
+            from coterie.cluster.workspaces.consent import Consent
 
             Consent(secrets=self.secret).variables()
         keys = {

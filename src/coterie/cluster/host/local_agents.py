@@ -14,6 +14,7 @@ import psutil
 
 from coterie.cluster.host.local_workers import LocalWorkers, WorkerProcess, local_agent_names
 from coterie.cluster.host.supervisor import HostAddress, WorkerExit
+from coterie.cluster.transport.control.admission import OWN_KEY_FILE
 from coterie.config.job import Job
 from coterie.errors import EXIT_REFUSED
 from coterie.machine.compute.devices import find_devices, gpu_environment, visible_gpus
@@ -35,7 +36,6 @@ from coterie.machine.processes.fork_client import (
     agent_environment,
     busy_pid,
 )
-from coterie.transport.control.admission import OWN_KEY_FILE
 
 LOWEST_PRIORITY = 19  # the nice value of a spare until it is needed
 CAP_SYS_NICE = 23  # a bit of the Linux capability mask

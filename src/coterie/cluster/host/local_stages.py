@@ -16,6 +16,7 @@ from typing import IO, Any
 
 from coterie.cluster.host.local_workers import LocalWorkers
 from coterie.cluster.host.supervisor import HostAddress
+from coterie.cluster.transport.control.keys import JoinKey
 from coterie.machine.compute.devices import gpu_environment, visible_gpus
 from coterie.machine.compute.memory_limit import limit_environment
 from coterie.machine.limits.resources import granted_cores
@@ -23,28 +24,27 @@ from coterie.machine.processes.child_process import ProcessHandle, start_process
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.python_command import module_command
 from coterie.machine.processes.standby import Standby
-from coterie.transport.control.keys import JoinKey
 
 AGENT_COMMAND = module_command("coterie.launch.processes.stage_agent")
 STAGE_MODULES = (
-    "coterie.stages.measure",
-    "coterie.stages.training.stage",
+    "coterie.cluster.workers.measure",
+    "coterie.split.training.stage",
     "transformers.modeling_utils",
     "transformers.models.auto.modeling_auto",
     "peft",  # comes last, because it may be missing
 )
-STANDBYS: list[Standby] = []  # that wait to become the agents of this process's next pool
+STANDBYS: list[Standby] = []  # that wait to become the agents of this process's next host
 
 
 @dataclass(frozen=True)
 class AgentStart:
-    """What an agent needs to work for a pool. A local agent reads it from standard input."""
+    """What an agent needs to work for a host. A local agent reads it from standard input."""
 
     offer: Mapping[str, Any]
     key: JoinKey
     root: Path  # the folder of the user's code
     fetch_endpoint: str
-    forwarder: str = ""  # the pool's public port, which only joined agents use
+    forwarder: str = ""  # the host's public port, which only joined agents use
     duty: float = 1.0
     device: str = ""
 

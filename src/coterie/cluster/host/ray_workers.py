@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any
 
 from coterie.cluster.host.supervisor import HostAddress, WorkerExit, WorkerSupervisor
+from coterie.cluster.transport.control.admission import OWN_KEY_FILE
 from coterie.machine.console.standard_streams import read_available
 from coterie.machine.processes.child_process import last_log_line, start_process
 from coterie.machine.processes.python_command import module_command
 from coterie.runs.log import events
-from coterie.transport.control.admission import OWN_KEY_FILE
 
 AUTH_MODE_VAR = "RAY_AUTH_MODE"
 PLACER_LOG_NAME = "ray"

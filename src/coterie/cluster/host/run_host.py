@@ -10,15 +10,15 @@ from coterie.cluster.host.drill import ENDLESS_WARNING, LATE_WARNING, DrillTimer
 from coterie.cluster.host.local_workers import local_agent_names
 from coterie.cluster.host.run_keys import load_or_make_keys, remove_keys
 from coterie.cluster.host.supervisor import HostAddress, WorkerExit, WorkerSupervisor
+from coterie.cluster.offers.backup import BackupProvider
+from coterie.cluster.offers.models import ModelOffer, ModelProvider
+from coterie.cluster.transport.control.admission import OWN_KEY_FILE, Admission
+from coterie.cluster.transport.control.channel import ControlServer
+from coterie.cluster.transport.control.keys import CoordinatorKeys, JoinKey
+from coterie.cluster.transport.fetch.broker import FetchBroker
 from coterie.config.job import Job
-from coterie.coordinator.files.backup import BackupProvider
-from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.runs.log import events
 from coterie.runs.log.event_text import Event
-from coterie.transport.control.admission import OWN_KEY_FILE, Admission
-from coterie.transport.control.channel import ControlServer
-from coterie.transport.control.keys import CoordinatorKeys, JoinKey
-from coterie.transport.fetch.broker import FetchBroker
 
 
 class RunHost:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from coterie.transport.control.admission import (
+from coterie.cluster.transport.control.admission import (
     ADMITTED_FILE,
     GUEST_KEY_FILE,
     OWN_KEY_FILE,
     RUN_KEY_FILE,
 )
-from coterie.transport.control.key_files import COORDINATOR_KEY_FILE, read_key_files
-from coterie.transport.control.keys import CoordinatorKeys, JoinKey
+from coterie.cluster.transport.control.key_files import COORDINATOR_KEY_FILE, read_key_files
+from coterie.cluster.transport.control.keys import CoordinatorKeys, JoinKey
 
 
 def load_or_make_keys(

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from coterie.transport.control.keys import JoinKey
+from coterie.cluster.transport.control.keys import JoinKey
 
 
 class HostAddress(NamedTuple):

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
 
+from coterie.cluster.transport.control.key_files import make_key_files
 from coterie.config.job import Job, parse_job
 from coterie.config.overrides import with_overrides
 from coterie.config.yaml_io import read_yaml
@@ -33,7 +34,6 @@ from coterie.machine.network.addresses import (
     parse_join_address,
     parse_listen_address,
 )
-from coterie.transport.control.key_files import make_key_files
 
 FILE_OPTIONS = ("path", "key", "token_file", "tls_cert", "tls_key")
 MOUNTED_FOLDERS = (at.JOB, at.KEYS, at.RUNS)  # The image has no files in these.

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
+from coterie.cluster.workspaces.packages import find_packages
 from coterie.config.hub_specs import HubSpec
 from coterie.config.installed import (
     EXTRAS,
@@ -21,7 +22,6 @@ from coterie.config.installed import (
 )
 from coterie.config.job import Job
 from coterie.config.user_code import called_names
-from coterie.workspaces.packages import find_packages
 
 TORCH_INDEX = "https://download.pytorch.org/whl"
 TORCH_PACKAGES = ("torch", "torchaudio", "torchvision")  # Their builds must match.

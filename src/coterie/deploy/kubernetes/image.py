@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import coterie
+from coterie.cluster.transport.control.key_files import COORDINATOR_KEY_FILE
 from coterie.deploy.kubernetes.conventions import CODE, USER_ID
 from coterie.deploy.kubernetes.environment import TORCH_INDEX, Environment
 from coterie.deploy.output_folder import RECORD_FILE
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_text import join_some
-from coterie.transport.control.key_files import COORDINATOR_KEY_FILE
 
 # These files mark the folders of deployments, runs, keys and virtual environments.
 MARKERS = (RECORD_FILE, EVENTS_FILE, COORDINATOR_KEY_FILE, "pyvenv.cfg")

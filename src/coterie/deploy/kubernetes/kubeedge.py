@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
+from coterie.cluster.transport.control.key_files import guest_key_file
 from coterie.config.job import Job
 from coterie.config.user_code import called_names, module_files, read_sources
 from coterie.deploy.kubernetes import conventions as at
@@ -23,7 +24,6 @@ from coterie.deploy.kubernetes.settings import Origin, Settings
 from coterie.deploy.kubernetes.training import EDGE_NODE, Training, training_objects
 from coterie.deploy.manifest_yaml import Fields
 from coterie.deploy.needs import MIB
-from coterie.transport.control.key_files import guest_key_file
 
 GUEST_LABEL = "coterie/guest"  # marks the node that has a guest's data
 STATE_FOLDER = "/var/lib/coterie/runs"

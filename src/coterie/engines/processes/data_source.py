@@ -18,6 +18,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
+from coterie.cluster.transport.fetch.broker import FetchBroker
+from coterie.cluster.transport.fetch.source_pipe import (
+    LOADED,
+    SAMPLES_SERVICE,
+    read_message,
+    write_message,
+)
 from coterie.config.job import Job
 from coterie.errors import TrainingError
 from coterie.machine.processes.child_process import (
@@ -33,8 +40,6 @@ from coterie.machine.processes.fork_client import (
     agent_environment,
 )
 from coterie.machine.processes.signals import SIGKILL
-from coterie.transport.fetch.broker import FetchBroker
-from coterie.transport.fetch.source_pipe import LOADED, SAMPLES_SERVICE, read_message, write_message
 
 LOG_FILE = "data-source.log"
 POLL_S = 0.05

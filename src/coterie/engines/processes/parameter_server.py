@@ -6,6 +6,8 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from coterie.cluster.transport.control.admission import OWN_KEY_FILE
+from coterie.cluster.transport.control.messages import SERVER
 from coterie.machine.processes.child_process import (
     AdoptedProcess,
     ProcessHandle,
@@ -19,8 +21,6 @@ from coterie.machine.processes.fork_client import (
     agent_environment,
     busy_pid,
 )
-from coterie.transport.control.admission import OWN_KEY_FILE
-from coterie.transport.control.messages import SERVER
 
 
 @dataclass
@@ -39,7 +39,7 @@ class ServerProcess:
     def start(self) -> None:
         """Start the server, which reports its address over the control channel."""
         self.starts.record_start(time.monotonic())
-        command = ["coterie.agents.server_process", self.endpoint]
+        command = ["coterie.launch.processes.server_process", self.endpoint]
         command += [str(self.run_folder / OWN_KEY_FILE), str(self.launcher_pid)]
         env = {**agent_environment(), "OMP_NUM_THREADS": "1"}
         log = self.run_folder / f"{SERVER}.log"

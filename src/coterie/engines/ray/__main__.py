@@ -24,6 +24,11 @@ from ray.exceptions import AuthenticationError, RayError, RayTaskError
 from ray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from coterie.cluster.transport.control.admission import OWN_KEY_FILE
+from coterie.cluster.transport.control.keys import JoinKey
+from coterie.cluster.workspaces.inside import EXIT_CANNOT_RUN
+from coterie.cluster.workspaces.node_workspace import ProjectAccess
+from coterie.cluster.workspaces.project_offer import ProjectOffer
 from coterie.config.engine import LOCAL
 from coterie.config.hidden_secrets import hide_values
 from coterie.config.job import Job, load_job
@@ -38,11 +43,6 @@ from coterie.machine.dependencies.private_names import require, resolve
 from coterie.machine.network.addresses import address_towards
 from coterie.machine.processes.child_process import describe_exit
 from coterie.machine.processes.parent_process import die_with_parent
-from coterie.transport.control.admission import OWN_KEY_FILE
-from coterie.transport.control.keys import JoinKey
-from coterie.workspaces.inside import EXIT_CANNOT_RUN
-from coterie.workspaces.node_workspace import ProjectAccess
-from coterie.workspaces.project_offer import ProjectOffer
 
 TICK_S, NODE_CHECK_S = 0.2, 1.0  # between two checks of the agents, and of the nodes
 ACTOR_TIMEOUT_S = 2.0  # the wait for an actor to return its agent's process ID

@@ -18,6 +18,9 @@ from pathlib import Path
 import psutil
 
 import coterie
+from coterie.cluster.transport.control.keys import JoinKey
+from coterie.cluster.workspaces.node_workspace import Lacked, NodeWorkspace, ProjectAccess, Start
+from coterie.cluster.workspaces.plan import workspaces_folder
 from coterie.errors import JoinError
 from coterie.machine.compute.memory_limit import limit_environment
 from coterie.machine.host.identity import user_id
@@ -29,9 +32,6 @@ from coterie.machine.processes.child_process import (
 )
 from coterie.machine.processes.fork_client import FAST_DNS_ENV
 from coterie.machine.processes.python_command import module_command
-from coterie.transport.control.keys import JoinKey
-from coterie.workspaces.node_workspace import Lacked, NodeWorkspace, ProjectAccess, Start
-from coterie.workspaces.plan import workspaces_folder
 
 # The script prints the agent's process ID first, and its exit code last.
 LAUNCH_SCRIPT = '"$@" >&2 & echo $!; wait $!; echo $?'

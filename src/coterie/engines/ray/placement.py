@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from coterie.cluster.transport.control.admission import to_agent_name
+from coterie.cluster.workspaces.startup.sitecustomize import EXIT_CANNOT_RUN
 from coterie.config.engine import AUTO, LOCAL, Engine
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED
 from coterie.machine.processes.child_process import EXIT_DONE, RestartCounter
-from coterie.transport.control.admission import to_agent_name
-from coterie.workspaces.startup.sitecustomize import EXIT_CANNOT_RUN
 
 RESTART_DELAY_S = 1.0  # until an agent that died is started again
 SLOW_START_S = 15.0  # warn if a node has had no room for its agent for this long

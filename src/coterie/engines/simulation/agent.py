@@ -8,16 +8,16 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from coterie.agents.group.worker import Worker
-from coterie.agents.runtime import effects
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.file_chunks import FileAssembler
+from coterie.cluster.transport.control.group_changes import GroupReceiver
+from coterie.cluster.transport.data.in_memory import PendingCollective
 from coterie.errors import CoterieError
 from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.planner.partition.pipelines import pipeline_times_s
+from coterie.rounds.agents.group.worker import Worker
+from coterie.rounds.agents.runtime import effects
 from coterie.sync.exchange import Payload, Reduce
-from coterie.transport.control import messages
-from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.group_changes import GroupReceiver
-from coterie.transport.data.in_memory import PendingCollective
 from coterie.world import Device, Link, World
 
 GROUP_SETUP_S = 0.005  # to connect the members of a group

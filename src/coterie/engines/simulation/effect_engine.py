@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coterie.agents.group.worker import Worker
-from coterie.agents.runtime import effects
-from coterie.coordinator.coordinator import Coordinator
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.channel import take_messages
+from coterie.cluster.transport.data.in_memory import MemoryTransport, PendingCollective
 from coterie.engines.simulation.agent import (
     GROUP_SETUP_S,
     LINK_LIMIT_S,
@@ -26,9 +26,9 @@ from coterie.engines.simulation.agent import (
 from coterie.engines.simulation.virtual_time import VirtualTimeEngine
 from coterie.errors import Aborted, CoterieError, PeerUnreachable
 from coterie.planner.cost.communication import overlapped_reduce_s
-from coterie.transport.control import messages
-from coterie.transport.control.channel import take_messages
-from coterie.transport.data.in_memory import MemoryTransport, PendingCollective
+from coterie.rounds.agents.group.worker import Worker
+from coterie.rounds.agents.runtime import effects
+from coterie.rounds.coordinator.coordinator import Coordinator
 from coterie.world import Link, World
 
 PENDING = object()  # stands for a result that takes time or needs other agents

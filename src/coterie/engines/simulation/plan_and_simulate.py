@@ -14,10 +14,10 @@ from coterie.capacity.budget import BudgetPlan, plan_budget
 from coterie.capacity.forecast import Forecast, JobOutline, forecast
 from coterie.capacity.job_allocation import ClusterAllocation, JobRequest, allocate_machines
 from coterie.capacity.serving_plan import ServingPlan, plan_serving
+from coterie.cluster.transport.control.messages import SERVER, ProbeSteps
 from coterie.config.cluster import Cluster, JobStepCost, PrioritizedJob
 from coterie.config.job import Job, parse_job
 from coterie.config.support import unsupported
-from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import JobError, format_size
 from coterie.leases import check_batch
@@ -27,6 +27,7 @@ from coterie.machine.processes.signals import call_on_interrupt
 from coterie.planner.cost.goodput import fit_device, sizes_to_time
 from coterie.planner.cost.run_length import with_run_length
 from coterie.planner.partition.pipelines import cuts_of
+from coterie.rounds.coordinator.state.run_state import Run
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_folder import open_run_folder
@@ -39,7 +40,6 @@ from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.sync.transforms import Only
-from coterie.transport.control.messages import SERVER, ProbeSteps
 from coterie.types import Layout
 from coterie.world import Layer, World
 
@@ -146,8 +146,8 @@ def measure_stages(job: Job) -> tuple[Layer, ...]:
 
 def measure(job: Job, seconds: float = MEASURE_S) -> JobStepCost:
     """Time the job's training step on this machine at two batch sizes, as agents do."""
-    from coterie.agents.profiling.speed import probe_steps
-    from coterie.agents.runtime import effects
+    from coterie.rounds.agents.profiling.speed import probe_steps
+    from coterie.rounds.agents.runtime import effects
 
     sizes = sizes_to_time(job.batch)
     cuts = cuts_of(_requested_strategy(job))

@@ -13,13 +13,10 @@ from dataclasses import astuple, dataclass
 from functools import lru_cache, partial
 from typing import Any
 
-from coterie.agents.group.parameter_server import ParameterServer
-from coterie.agents.group.worker import Worker
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.file_offers import OfferClosed, PieceRequest
 from coterie.config.cluster import Cluster
 from coterie.config.job import Job
-from coterie.coordinator.coordinator import Coordinator
-from coterie.coordinator.state.membership import MAX_FULL_MESH
-from coterie.coordinator.state.run_report import summary
 from coterie.engines.simulation.agent import (
     LINK_LIMIT_S,
     PROBE_ROUND_TRIPS,
@@ -33,13 +30,16 @@ from coterie.engines.simulation.first_machine import FirstMachine
 from coterie.engines.simulation.virtual_time import MESSAGE_LATENCY_S
 from coterie.errors import Aborted, CoterieError
 from coterie.machine.limits.resources import MEMORY_FRACTION
+from coterie.rounds.agents.group.parameter_server import ParameterServer
+from coterie.rounds.agents.group.worker import Worker
+from coterie.rounds.coordinator.coordinator import Coordinator
+from coterie.rounds.coordinator.state.membership import MAX_FULL_MESH
+from coterie.rounds.coordinator.state.run_report import summary
 from coterie.runs.checkpoints.best_weights import BEST_FILE
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.log.events import FaultInjected
 from coterie.training.learner import LearnerSetup, ModelLearner
-from coterie.transport.control import messages
-from coterie.transport.control.file_offers import OfferClosed, PieceRequest
 from coterie.world import Link, World
 
 BACKGROUND_ORDERS = (

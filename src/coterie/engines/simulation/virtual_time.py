@@ -9,15 +9,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from coterie.coordinator.admission import IdentityQueries
-from coterie.coordinator.coordinator import Coordinator
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.group_changes import GroupReceiver
 from coterie.engines.simulation.agent import SimulatedAgent
 from coterie.engines.simulation.faults import Fault
+from coterie.rounds.coordinator.admission import IdentityQueries
+from coterie.rounds.coordinator.coordinator import Coordinator
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.log.events import Checkpoint, Record
-from coterie.transport.control import messages
-from coterie.transport.control.group_changes import GroupReceiver
 
 MESSAGE_LATENCY_S = 0.001  # for control messages
 DEATH_DETECTION_S = 0.01  # until the engine reports a death

@@ -13,17 +13,17 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from coterie.cluster.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE
+from coterie.cluster.transport.control.key_files import guest_key_file
+from coterie.cluster.transport.control.keys import JoinKey
+from coterie.cluster.transport.control.port_reservation import PortReservation
+from coterie.cluster.transport.pairing.inviter import InvitationState, Inviter
+from coterie.cluster.transport.pairing.server import PairingServer
 from coterie.errors import JobError, JoinError
 from coterie.launch.display.output import WriteOutput
 from coterie.launch.display.screens import SCREEN_HEADER
 from coterie.machine.network.interfaces import reachable_endpoint
 from coterie.runs.log.event_text import EventCallback
-from coterie.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE
-from coterie.transport.control.key_files import guest_key_file
-from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.port_reservation import PortReservation
-from coterie.transport.pairing.inviter import InvitationState, Inviter
-from coterie.transport.pairing.server import PairingServer
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
@@ -123,7 +123,7 @@ def inviting(
     key_instructions: Callable[[dict[str, Any], Job], list[str]],
 ) -> Iterator[EventCallback]:
     """Yield a callback that shows a run's events, and that invites once the run listens."""
-    from coterie.coordinator.files.offer import offer_lines
+    from coterie.cluster.offers.offer import offer_lines
 
     inviter: Inviter | None = None
     early = _early.get()

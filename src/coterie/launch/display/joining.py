@@ -59,7 +59,7 @@ def showing_how_to_join(
 
     def show(event: dict[str, Any]) -> None:
         if event["kind"] == "run" and (job.agents.remote or job.federation):
-            from coterie.coordinator.files.offer import offer_lines
+            from coterie.cluster.offers.offer import offer_lines
 
             write_output(None, offer_lines(event.get("offers", ())) + instructions(event, job))
         on_screen(event)
@@ -104,7 +104,7 @@ def mention_idle_machines(job: Job, remedy: str, write_output: WriteOutput) -> N
     has_others = job.agents.remote or job.federation or job.engine.kind != "local"
     if has_others or JOB_NAME_VARIABLE in os.environ or not _has_pairings():
         return
-    from coterie.transport.pairing.store import PairingStore
+    from coterie.cluster.transport.pairing.store import PairingStore
 
     if names := sorted({each.peer.name for each in PairingStore().idle_agents()}):
         noun = "machine" if len(names) == 1 else "machines"
@@ -146,8 +146,8 @@ def _who_can_join(endpoint: str, role: str, everyone: str, listen_option: str) -
 
 
 def _join_instructions(event: Event, job: Job) -> list[str]:
-    from coterie.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE
-    from coterie.transport.control.keys import JoinKey
+    from coterie.cluster.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE
+    from coterie.cluster.transport.control.keys import JoinKey
 
     folder = Path(event["folder"])
     minutes = job.agents.key_minutes
@@ -165,9 +165,9 @@ def _join_instructions(event: Event, job: Job) -> list[str]:
 
 
 def _guest_instructions(event: Event, job: Job) -> list[str]:
+    from coterie.cluster.transport.control.key_files import guest_key_file
     from coterie.config.user_code import read_sources
     from coterie.federation.terms import Terms
-    from coterie.transport.control.key_files import guest_key_file
 
     assert job.federation is not None
     address = shlex.quote(reachable_endpoint(event["endpoint"]))

@@ -46,7 +46,7 @@ from coterie.serving.models.huggingface import max_tokens
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.outputs.evaluate_file import warn_if_trained_on
 from coterie.serving.outputs.scores import Scores
-from coterie.stages.post_training.teacher import teacher_spec
+from coterie.split.post_training.teacher import teacher_spec
 
 UNLIMITED_TOKENS = 1_000_000
 PAIR_ROLES = ("chosen", "rejected")

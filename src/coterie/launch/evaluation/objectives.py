@@ -32,7 +32,7 @@ from coterie.llm.training_data.chat_examples import IGNORED, Example, tokenize_f
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.runs.comparison import RecordScores
 from coterie.serving.models.language_model import LanguageModel
-from coterie.stages.post_training.teacher import check_vocabulary
+from coterie.split.post_training.teacher import check_vocabulary
 from coterie.tasks.post_training import check_answers, objective_loss
 
 NUM_TOGETHER = 64  # prompts that are responded to and scored at once

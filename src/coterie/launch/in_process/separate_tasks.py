@@ -14,28 +14,28 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from coterie.agents.runtime import effects
-from coterie.agents.separate.agent import SeparateAgent
-from coterie.agents.separate.task_learner import TaskStudent
+from coterie.cluster.transport.control.messages import SERVER, Heartbeat, Hello
 from coterie.config.job import Job
 from coterie.config.knowledge import KnowledgeSettings
-from coterie.coordinator.progress_watch import train_watched
-from coterie.coordinator.separate.coordinator import SeparateCoordinator
-from coterie.coordinator.state.base_run import Outbox
 from coterie.errors import CoterieError
 from coterie.knowledge.update_store import MemoryUpdateStore
 from coterie.machine.compute.torch_device import best_device, device_time_s
 from coterie.machine.limits.resources import granted_cores, memory_available_bytes
 from coterie.monitor.knowledge_report import save_graph
+from coterie.rounds.agents.runtime import effects
+from coterie.rounds.coordinator.progress_watch import train_watched
+from coterie.rounds.coordinator.state.base_run import Outbox
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.folder.run_folder import ResumePoint, RunRefused
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.recorder import RunEnd, RunRecorder
+from coterie.separate.agents.agent import SeparateAgent
+from coterie.separate.agents.task_learner import TaskStudent
+from coterie.separate.coordinator.coordinator import SeparateCoordinator
 from coterie.serving.loading.delivery import check_delivery
 from coterie.training.learner import LearnerSetup
-from coterie.transport.control.messages import SERVER, Heartbeat, Hello
 
 TICK_S = 0.25
 IN_MEMORY = "memory:0"  # the address of a store in this process

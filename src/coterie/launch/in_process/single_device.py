@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, NamedTuple
 import psutil
 import torch
 
-from coterie.agents.runtime.raised_error import describe_raised, with_fitting_batch
 from coterie.config.job import Job
-from coterie.coordinator.failure_text import failure_text
-from coterie.coordinator.progress_watch import train_watched
 from coterie.errors import Aborted, NonFiniteError
 from coterie.launch.start.command_clock import command_age_s
 from coterie.machine.compute.torch_device import best_device
 from coterie.monitor.keras_callbacks import KerasCallbacks
+from coterie.rounds.agents.runtime.raised_error import describe_raised, with_fitting_batch
+from coterie.rounds.coordinator.failure_text import failure_text
+from coterie.rounds.coordinator.progress_watch import train_watched
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData

@@ -12,6 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from coterie.cluster.host.ray_workers import RayWorkers
+from coterie.cluster.transport.control.admission import OWN_KEY_FILE
+from coterie.cluster.workers.connected import RemoteAgent
+from coterie.cluster.workers.open_workers import WorkerSettings, open_workers
+from coterie.cluster.workers.transfer import send_files
+from coterie.cluster.workers.wire import Message
 from coterie.config.job import Job, dump_job, parse_job
 from coterie.engines.ray.cluster_probe import resolve_ray_job
 from coterie.errors import JobError
@@ -30,11 +35,6 @@ from coterie.serving.batch.messages import Order
 from coterie.serving.loading.source import Source
 from coterie.serving.replicas.invitation import Invitation
 from coterie.serving.replicas.model_files import run_files
-from coterie.stages.open_pool import PoolSettings, open_pool
-from coterie.stages.pool import RemoteAgent
-from coterie.stages.transfer import send_files
-from coterie.stages.wire import Message
-from coterie.transport.control.admission import OWN_KEY_FILE
 
 AGENT_COMMAND = module_command("coterie.launch.inference.batch_agent")
 
@@ -88,7 +88,7 @@ class BatchMachines:
         local = {"source": str(source.path.absolute() / source.learner), "step": settings.step}
         options = json.dumps({**local, "model": settings.model or None, "use": self.order.use})
         offer = {"model": source.name, "order": asdict(self.order), "num_local": self.num_local}
-        pool = PoolSettings(
+        workers = WorkerSettings(
             [f"{OWN_REPLICAS}{index}" for index in range(self.num_local)],
             service="batch",
             device=settings.device,
@@ -97,8 +97,8 @@ class BatchMachines:
             offer={**offer, "has_bare_weights": bool(settings.model)},
         )
         if invitation := self._invite():
-            pool = invitation.extend(pool, invitation.model_offer(source.name))
-        async with open_pool(pool, self._tell) as agents:
+            workers = invitation.extend(workers, invitation.model_offer(source.name))
+        async with open_workers(workers, self._tell) as agents:
             await BatchKeeper(agents, replicas, load, self._tell, self._ray is None).keep()
 
     async def watch(self, replicas: Replicas) -> None:

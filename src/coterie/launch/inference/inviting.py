@@ -8,17 +8,17 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from coterie.cluster.transport.control.admission import RUN_KEY_FILE
+from coterie.cluster.transport.control.key_files import read_key_files
+from coterie.cluster.transport.control.keys import JoinKey
+from coterie.cluster.transport.pairing.inviter import Inviter
+from coterie.cluster.transport.pairing.server import PairingServer
 from coterie.launch.display.invite_codes import CodePrinter
 from coterie.launch.display.joining import key_instructions
 from coterie.launch.display.output import WriteOutput
 from coterie.machine.network.interfaces import reachable_endpoint
 from coterie.serving.loading.source import Source
 from coterie.serving.replicas.invitation import Invitation
-from coterie.transport.control.admission import RUN_KEY_FILE
-from coterie.transport.control.key_files import read_key_files
-from coterie.transport.control.keys import JoinKey
-from coterie.transport.pairing.inviter import Inviter
-from coterie.transport.pairing.server import PairingServer
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class InvitationSettings:
 def open_invitation(
     source: Source, step: str, settings: InvitationSettings, write_output: WriteOutput
 ) -> Iterator[Invitation]:
-    """Yield an invitation that prints how to join once its pool listens.
+    """Yield an invitation that prints how to join once its host listens.
 
     Its codes can be used until the block ends.
 

@@ -14,11 +14,11 @@ from coterie.launch.inference.settings import PlacementSettings
 from coterie.monitor.error_lines import printable_lines
 
 if TYPE_CHECKING:
+    from coterie.cluster.workers.connected import OnChange
     from coterie.model_split import SplitPlan
     from coterie.serving.loading.source import Source
     from coterie.serving.replicas.invitation import Invitation
     from coterie.serving.stages.generation_keeper import GenerationKeeper
-    from coterie.stages.pool import OnChange
 
 OWN_AGENTS = "stage-"
 OWN_REPLICAS = "replica-"
@@ -71,15 +71,15 @@ class SplitModel:
 
         With `follows_run`, the agents switch to newer weights as the run saves them.
         """
+        from coterie.cluster.workers.open_workers import WorkerSettings, open_workers
         from coterie.serving.loading.in_bits import bits_warning
         from coterie.serving.loading.load import say_once
         from coterie.serving.stages.generation_keeper import SplitSettings
-        from coterie.stages.open_pool import PoolSettings, open_pool
 
         source = self._source
         settings = self._settings
         say_once(bits_warning(source, settings.bits))
-        pool = PoolSettings(
+        workers = WorkerSettings(
             [f"{OWN_AGENTS}{index}" for index in range(num_local)],
             memory_bytes=settings.memory_bytes,
             root=Path(source.root),
@@ -89,7 +89,7 @@ class SplitModel:
             offer={"model": source.name},
         )
         if invitation:
-            pool = invitation.extend(pool)
+            workers = invitation.extend(workers)
         split = SplitSettings(
             num_stages=settings.num_stages if settings.stages else None,
             # An adapter has learned to correct weights in the precision that it was trained with.
@@ -99,7 +99,7 @@ class SplitModel:
             on_plan=on_plan,
             context_tokens=settings.context,
         )
-        opening = partial(open_pool, pool, on_change)
+        opening = partial(open_workers, workers, on_change)
         with self._service.running(opening, split, follows_run) as keeper:
             yield keeper
 

@@ -16,7 +16,7 @@ from coterie.llm.training_data.chat_examples import Example, load_job_examples
 from coterie.runs.comparison import count_records
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.serving.loading.source import Source
-from coterie.shards.piecewise_loss import piecewise_loss
+from coterie.split.shards.piecewise_loss import piecewise_loss
 from coterie.tasks.fine_tuning import max_length
 from coterie.tasks.post_training import PostTrainingData
 

@@ -45,7 +45,7 @@ def check_data(spec: LanguageModelSpec, root: Path) -> CheckedData:
     read = spec.model_copy(update={"ignore": [*spec.ignore, "tools"]})
     data = PostTrainingData.load(read if spec.online and spec.online.tools else spec, root)
     if spec.distillation:
-        from coterie.stages.post_training.teacher import TeacherModel
+        from coterie.split.post_training.teacher import TeacherModel
 
         TeacherModel.of(spec, root, data.max_length)
     return _described(spec, data)

@@ -6,15 +6,10 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from coterie.coordinator.admission import IdentityQueries
-from coterie.coordinator.state.agents import Liveness
-from coterie.coordinator.state.base_run import BaseRun
-from coterie.runs.log import events
-from coterie.runs.recorder import MemoryEvents
-from coterie.transport.control.admission import name_is_taken
-from coterie.transport.control.channel import ControlServer, name_of_agent
-from coterie.transport.control.encoding import BadMessage
-from coterie.transport.control.messages import (
+from coterie.cluster.transport.control.admission import name_is_taken
+from coterie.cluster.transport.control.channel import ControlServer, name_of_agent
+from coterie.cluster.transport.control.encoding import BadMessage
+from coterie.cluster.transport.control.messages import (
     ECHO_TICKET,
     Goodbye,
     Heartbeat,
@@ -24,7 +19,12 @@ from coterie.transport.control.messages import (
     WhoAreYou,
     WireMessage,
 )
-from coterie.transport.control.rank_messages import Relaunch
+from coterie.cluster.transport.control.rank_messages import Relaunch
+from coterie.rounds.coordinator.admission import IdentityQueries
+from coterie.rounds.coordinator.state.agents import Liveness
+from coterie.rounds.coordinator.state.base_run import BaseRun
+from coterie.runs.log import events
+from coterie.runs.recorder import MemoryEvents
 
 MAX_LOGGED_REFUSALS = 100  # unknown connections must not be able to fill the event log
 

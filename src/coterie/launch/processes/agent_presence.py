@@ -7,19 +7,8 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from coterie.agents.profiling.links import LinkProber
-from coterie.agents.runtime import effects
-from coterie.agents.runtime.executor import AgentTransports
-from coterie.agents.runtime.script_sigterm import script_sigterm
-from coterie.agents.shared_data import Execute
-from coterie.errors import JoinError
-from coterie.machine.network.addresses import address_towards
-from coterie.machine.processes.activity_meter import ActivityMeter
-from coterie.runs.log.event_text import printable
-from coterie.sync.collective_ops import CollectiveOp
-from coterie.tracebacks import where_thread_stands
-from coterie.transport.control.channel import ControlClient
-from coterie.transport.control.messages import (
+from coterie.cluster.transport.control.channel import ControlClient
+from coterie.cluster.transport.control.messages import (
     MAX_PLACE_LENGTH,
     DeliverSigterm,
     Introduction,
@@ -27,6 +16,17 @@ from coterie.transport.control.messages import (
     Reconnected,
     SetAside,
 )
+from coterie.errors import JoinError
+from coterie.machine.network.addresses import address_towards
+from coterie.machine.processes.activity_meter import ActivityMeter
+from coterie.rounds.agents.profiling.links import LinkProber
+from coterie.rounds.agents.runtime import effects
+from coterie.rounds.agents.runtime.executor import AgentTransports
+from coterie.rounds.agents.runtime.script_sigterm import script_sigterm
+from coterie.rounds.agents.shared_data import Execute
+from coterie.runs.log.event_text import printable
+from coterie.sync.collective_ops import CollectiveOp
+from coterie.tracebacks import where_thread_stands
 
 LOOK_INTERVAL_S = 4.0  # between two looks at where an agent stands during one long operation
 WAITS = (

@@ -17,37 +17,37 @@ from typing import Any
 import psutil
 import torch
 
-from coterie.agents.files.from_pretrained import inherit_backup_models
-from coterie.agents.files.run_files import RunFiles
-from coterie.agents.group.recovery import Stopped
-from coterie.agents.group.worker import Worker
-from coterie.agents.profiling.quick_start import StepProfiler
-from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
-from coterie.agents.runtime.file_sender import FileSender
-from coterie.agents.runtime.preemption import (
-    before_leaving,
-    leave_on_sigterm,
-    only_note_sigterm,
-    was_terminated,
+from coterie.cluster.back_off import BackOff
+from coterie.cluster.received.from_pretrained import inherit_backup_models
+from coterie.cluster.received.run_files import RunFiles
+from coterie.cluster.transport.connection.locator import Locator
+from coterie.cluster.transport.control.channel import (
+    CONNECT_TIMEOUT_S,
+    ControlClient,
+    make_identity,
 )
-from coterie.agents.runtime.raised_error import (
-    AgentFailed,
-    AgentRefused,
-    describe_raised,
-    errors_on_screen,
+from coterie.cluster.transport.control.file_chunks import FileAssembler
+from coterie.cluster.transport.control.keys import JoinKey
+from coterie.cluster.transport.control.messages import (
+    Goodbye,
+    Hello,
+    JobRefused,
+    LeaveRequest,
+    StateChunk,
+    Welcome,
 )
-from coterie.agents.runtime.round_gate import RoundGate
-from coterie.agents.separate.agent import SeparateAgent
-from coterie.agents.separate.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
-from coterie.agents.shared_data import Execute, data_access
-from coterie.agents.welcome import describe_work, make_hello, may_connect_to_peers, receive_welcome
-from coterie.agents.whole_model import check_memory_limit
+from coterie.cluster.transport.control.sample_key import SampleKey
+from coterie.cluster.transport.data.kafka import KafkaTopic
+from coterie.cluster.transport.data.relay import ServerTransport
+from coterie.cluster.transport.fetch.client import FetchClient
+from coterie.cluster.workspaces.guard import guard_missing_files
+from coterie.cluster.workspaces.inside import Location, observe_job
+from coterie.cluster.workspaces.node_workspace import node_location, observe_on_node
 from coterie.config.data_paths import paths_outside_root
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job, load_job, parse_job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.user_code import check_same_code, remove_sources, write_sources
-from coterie.coordinator.state.back_off import BackOff
 from coterie.errors import (
     EXIT_FAILED,
     EXIT_REFUSED,
@@ -76,11 +76,36 @@ from coterie.machine.limits.resources import granted_cores
 from coterie.machine.network.addresses import address_towards, format_host_port
 from coterie.machine.processes.parent_process import ProcessWatchdog
 from coterie.machine.processes.start_method import fork_by_default
+from coterie.rounds.agents.group.recovery import Stopped
+from coterie.rounds.agents.group.worker import Worker
+from coterie.rounds.agents.profiling.quick_start import StepProfiler
+from coterie.rounds.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
+from coterie.rounds.agents.runtime.file_sender import FileSender
+from coterie.rounds.agents.runtime.preemption import (
+    before_leaving,
+    leave_on_sigterm,
+    only_note_sigterm,
+    was_terminated,
+)
+from coterie.rounds.agents.runtime.raised_error import (
+    AgentFailed,
+    AgentRefused,
+    describe_raised,
+    errors_on_screen,
+)
+from coterie.rounds.agents.runtime.round_gate import RoundGate
+from coterie.rounds.agents.shared_data import Execute, data_access
+from coterie.rounds.agents.welcome import (
+    describe_work,
+    make_hello,
+    may_connect_to_peers,
+    receive_welcome,
+)
 from coterie.runs.folder.parent import START_FILES
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log.event_text import describe_reason, printable
-from coterie.scripts.agent_folder import AgentFolder
+from coterie.scripts.files.agent_folder import AgentFolder
 from coterie.scripts.ranks.agent import RankAgent, RankHosting
 from coterie.scripts.ranks.contract import RunAccess
 from coterie.scripts.relaunch import JoinCommand, Relauncher, exit_for_relaunch
@@ -88,7 +113,10 @@ from coterie.scripts.suspension import prepare_suspension, terminate_script
 from coterie.scripts.user_loop.group_agent import ScriptContext
 from coterie.scripts.user_loop.main_module import become_script
 from coterie.scripts.user_loop.script import run_script
+from coterie.separate.agents.agent import SeparateAgent
+from coterie.separate.agents.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
 from coterie.serving.loading.delivery import check_delivery
+from coterie.split.run.whole_model import check_memory_limit
 from coterie.tasks.building.allowed_calls import EVERY_MODULE, check_calls, check_entry_points
 from coterie.tasks.datasets.passes import seeded_rng
 from coterie.tasks.sharing.loading import collecting_loaded, contents_by_key, is_remote_agent
@@ -96,28 +124,9 @@ from coterie.tracebacks import traceback_of
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner
 from coterie.training.random_state import repeatable
-from coterie.transport.connection.locator import Locator
-from coterie.transport.control.channel import CONNECT_TIMEOUT_S, ControlClient, make_identity
-from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.messages import (
-    Goodbye,
-    Hello,
-    JobRefused,
-    LeaveRequest,
-    StateChunk,
-    Welcome,
-)
-from coterie.transport.control.sample_key import SampleKey
-from coterie.transport.data.kafka import KafkaTopic
-from coterie.transport.data.relay import ServerTransport
-from coterie.transport.fetch.client import FetchClient
-from coterie.workspaces.guard import guard_missing_files
-from coterie.workspaces.inside import Location, observe_job
-from coterie.workspaces.node_workspace import node_location, observe_on_node
 
 NUM_SCRIPT_FAILURES = 5  # A new process forgets its failures, so it always waits as after these.
-SERVING = "serving"  # the kind of job with which a pool welcomes its replicas or stages
+SERVING = "serving"  # the kind of job with which a host welcomes its replicas or stages
 UNFINISHED = (INTERRUPTED, LeaveRequest.REASON)  # The agent then has no time to check its model.
 
 
@@ -230,7 +239,7 @@ def _join_once(
         welcome = receive_welcome(client, hello, endpoint, timeout_s)
         print(f"joined the run at {endpoint} as {name}", flush=True)
         if welcome.job.get("kind") == SERVING:
-            return _work_for_pool(name, key, settings, welcome, client)
+            return _work_for_calls(name, key, settings, welcome, client)
         files = _receive_files(client, welcome.num_files)
         root = _accept(settings, welcome, client, is_training=True, can_receive=bool(forwarder))
         job = {**welcome.job, "root": str(root.resolve())}
@@ -267,20 +276,20 @@ def _check_workspace(endpoint: str, key: JoinKey) -> None:
         raise JoinError("This machine has not learned which files the script needs. Join again.")
 
 
-def _work_for_pool(
+def _work_for_calls(
     name: str, key: JoinKey, settings: JoinSettings, welcome: Welcome, client: ControlClient
 ) -> tuple[str, bool]:
     """Be a replica or a stage, and return why that ended and whether to join again."""
     from coterie.cluster.host.local_stages import AgentStart
+    from coterie.cluster.transport.data.calls import ServerLost
     from coterie.launch.processes.stage_agent import run_stage_agent
-    from coterie.transport.data.calls import ServerLost
 
     offer = welcome.job
     is_training = bool(welcome.job.get("trains"))
     root = _accept(settings, welcome.model_copy(update={"job": offer["run"]}), client, is_training)
     if settings.is_preemptible:
         only_note_sigterm()
-    client.close()  # The pool knows this agent by its other connection.
+    client.close()  # The host knows this agent by its other connection.
     start = AgentStart(offer, key, root, settings.endpoint, forwarder=settings.endpoint)
     try:
         should_rejoin = run_stage_agent(name, start)

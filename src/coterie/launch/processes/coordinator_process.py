@@ -25,25 +25,20 @@ from coterie.cluster.host.local_agents import LocalAgents
 from coterie.cluster.host.local_workers import local_agent_names
 from coterie.cluster.host.run_host import RunHost
 from coterie.cluster.host.supervisor import WorkerSupervisor
+from coterie.cluster.offers.offer import RunOffer
+from coterie.cluster.transport.control.encoding import BadMessage
+from coterie.cluster.transport.control.file_offers import FileOffer
+from coterie.cluster.transport.control.messages import SERVER, Heartbeat, StateChunk, Stop
+from coterie.cluster.transport.control.rank_messages import Relaunch
+from coterie.cluster.transport.control.sample_key import SampleKey
+from coterie.cluster.transport.fetch.own_copies import OWN_COPIES
 from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job, dump_job, load_job
 from coterie.config.task_specs import SeparateSpec
-from coterie.coordinator.coordinator import Coordinator
-from coterie.coordinator.files.offer import RunOffer
-from coterie.coordinator.files.own_copies import CopyChecker
-from coterie.coordinator.files.script_files import FolderHub
-from coterie.coordinator.ranks.relaunch import EarlyOutput, relaunch_event
-from coterie.coordinator.ranks.run_state import RanksRun
-from coterie.coordinator.state.base_run import BaseRun
-from coterie.coordinator.user_scripts import is_log_version
 from coterie.engines.processes.data_source import DataSourceProcess
 from coterie.engines.processes.parameter_server import ServerProcess
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
 from coterie.launch.processes.agent_connections import AgentConnections
-from coterie.launch.processes.script_exits import (
-    ScriptExitWait,
-    report_late_output,
-)
 from coterie.launch.start.command_clock import command_age_s, group_age_s
 from coterie.launch.start.starting_point import read_first_weights
 from coterie.machine.limits.resources import granted_cores, memory_available_bytes
@@ -59,6 +54,9 @@ from coterie.machine.processes.parent_process import ProcessWatchdog, die_with_p
 from coterie.machine.processes.python_command import allow_imports_from_working_folder
 from coterie.machine.processes.signals import drain, receive_signals, wake_on_signals
 from coterie.machine.processes.start_method import fork_by_default
+from coterie.rounds.coordinator.coordinator import Coordinator
+from coterie.rounds.coordinator.state.base_run import BaseRun
+from coterie.rounds.coordinator.user_scripts import is_log_version
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.best_weights import known_value
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
@@ -83,18 +81,20 @@ from coterie.runs.log.process_logs import trim_logs
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.time_account import UNREAD_KINDS, TimeAccount
 from coterie.runs.trained_time import earlier_training_s
+from coterie.scripts.file_hub.own_copies import CopyChecker
+from coterie.scripts.file_hub.script_files import FolderHub
+from coterie.scripts.ranks.coordinator.relaunch import EarlyOutput, relaunch_event
+from coterie.scripts.ranks.coordinator.run_state import RanksRun
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
-from coterie.transport.control.encoding import BadMessage
-from coterie.transport.control.file_offers import FileOffer
-from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk, Stop
-from coterie.transport.control.rank_messages import Relaunch
-from coterie.transport.control.sample_key import SampleKey
-from coterie.transport.fetch.own_copies import OWN_COPIES
+from coterie.scripts.script_exits import (
+    ScriptExitWait,
+    report_late_output,
+)
 
 if TYPE_CHECKING:  # A run imports these coordinators only if it needs them.
-    from coterie.coordinator.ranks.coordinator import RanksCoordinator
-    from coterie.coordinator.separate.coordinator import SeparateCoordinator
     from coterie.launch.processes.project_service import ProjectService
+    from coterie.scripts.ranks.coordinator.coordinator import RanksCoordinator
+    from coterie.separate.coordinator.coordinator import SeparateCoordinator
 
 TICK_S = 0.1
 MIN_PAUSE_S = 1.0  # between two ticks, after which this process was asleep or busy
@@ -572,11 +572,11 @@ def create_coordinator(
         newest_checkpoint = checkpoint.load(saved)  # for agents that died with the coordinator
         resume = ResumeState(newest_checkpoint.files, newest_checkpoint.meta)
     if not job.has_real_ranks:
-        from coterie.coordinator.separate.coordinator import SeparateCoordinator
+        from coterie.separate.coordinator.coordinator import SeparateCoordinator
 
         return SeparateCoordinator(job, num_agents, resume, past_events)
 
-    from coterie.coordinator.ranks.coordinator import RanksCoordinator
+    from coterie.scripts.ranks.coordinator.coordinator import RanksCoordinator
 
     ranks = RanksCoordinator(job, num_agents, resume, past_events)
     ranks.run.first_step_unix_s = first_step_s(run_folder)

@@ -19,7 +19,8 @@ from typing import IO, NamedTuple, NoReturn
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from coterie.agents.files.from_pretrained import inherit_backup_models
+from coterie.cluster.received.from_pretrained import inherit_backup_models
+from coterie.cluster.transport.fetch.source_pipe import LOADED, read_message, write_message
 from coterie.config.job import Job, load_job
 from coterie.errors import quoted
 from coterie.machine.console.standard_streams import take_input, take_output
@@ -36,7 +37,6 @@ from coterie.tasks.datasets.passes import get_rng_states, set_rng_states
 from coterie.tasks.sharing.codec import decode, encode
 from coterie.tasks.sharing.loading import LoadedData, Read, loading_with
 from coterie.tasks.sharing.source import SampleSource
-from coterie.transport.fetch.source_pipe import LOADED, read_message, write_message
 
 MAX_THREADS = 8
 TOO_LATE = (

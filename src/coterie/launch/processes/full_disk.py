@@ -8,8 +8,8 @@ import sys
 import time
 from contextlib import suppress
 
+from coterie.cluster.back_off import BackOff
 from coterie.config.hidden_secrets import hide_secrets
-from coterie.coordinator.state.back_off import BackOff
 from coterie.runs.log.event_text import printable
 
 FULL_DISK_TEXTS = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))

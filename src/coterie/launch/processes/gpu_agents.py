@@ -8,6 +8,9 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from coterie.cluster.transport.connection.locator import addresses_environment
+from coterie.cluster.transport.control.admission import MAX_NAME_LENGTH
+from coterie.cluster.transport.control.keys import JoinKey
 from coterie.machine.compute.devices import gpu_environment
 from coterie.machine.processes.child_process import (
     RELAUNCH_KEY_VARIABLE,
@@ -15,9 +18,6 @@ from coterie.machine.processes.child_process import (
     start_process,
 )
 from coterie.machine.processes.python_command import module_command
-from coterie.transport.connection.locator import addresses_environment
-from coterie.transport.control.admission import MAX_NAME_LENGTH
-from coterie.transport.control.keys import JoinKey
 
 JOIN_COMMAND = module_command("coterie.cli", "join")
 

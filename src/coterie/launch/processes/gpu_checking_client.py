@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from coterie.config.hidden_secrets import hide_secrets
-from coterie.machine.compute.gpu_health import exit_if_gpu_is_broken
-from coterie.transport.control.channel import ControlClient
-from coterie.transport.control.message_base import WireMessage
-from coterie.transport.control.messages import (
+from coterie.cluster.transport.control.channel import ControlClient
+from coterie.cluster.transport.control.message_base import WireMessage
+from coterie.cluster.transport.control.messages import (
     CodeRaised,
     Goodbye,
     JobRefused,
     RunFailed,
     ScriptEndedEarly,
 )
-from coterie.transport.control.rank_messages import RankStatus
+from coterie.cluster.transport.control.rank_messages import RankStatus
+from coterie.config.hidden_secrets import hide_secrets
+from coterie.machine.compute.gpu_health import exit_if_gpu_is_broken
 
 
 class GpuCheckingClient(ControlClient):

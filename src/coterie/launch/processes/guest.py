@@ -17,10 +17,10 @@ from coterie.machine.host.keep_awake import keep_awake
 from coterie.machine.network.addresses import address_towards, is_listening
 
 if TYPE_CHECKING:
+    from coterie.cluster.transport.control.keys import JoinKey
     from coterie.config.guest_data import GuestDataFile
     from coterie.federation.connection import FederationConnection
     from coterie.federation.terms import AgreedTerms
-    from coterie.transport.control.keys import JoinKey
 
 
 def join_as_guest(
@@ -37,10 +37,10 @@ def join_as_guest(
         settings: The guest's data, code and folders.
         ask_consent: Asks the user, and raises an exception unless they agree.
     """
+    from coterie.cluster.transport.control.keys import JoinKey
     from coterie.config.guest_data import load_guest_data
     from coterie.federation.connection import FederationConnection
     from coterie.federation.terms import describe_terms
-    from coterie.transport.control.keys import JoinKey
 
     if settings.data is None:
         raise JobError("--edge needs --data. Pass the data file of this node.")

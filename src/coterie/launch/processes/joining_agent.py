@@ -21,8 +21,8 @@ from coterie.machine.network.addresses import is_listening
 from coterie.machine.processes.python_command import allow_imports_from_working_folder
 
 if TYPE_CHECKING:
+    from coterie.cluster.transport.control.keys import JoinKey
     from coterie.machine.processes.parent_process import ProcessWatchdog
-    from coterie.transport.control.keys import JoinKey
 
 AGENT_MODULE = "coterie.launch.processes.agent_process"
 
@@ -43,7 +43,7 @@ def join_as_agent(
     parent_pid = int(pid)
     watch = _watch_parent(parent_pid)
     agent_name = choose_name(name)
-    from coterie.agents.files.run_files import RunFiles
+    from coterie.cluster.received.run_files import RunFiles
     from coterie.data.pretrained.private_models import MODELS_PERMISSION, withholding_models
     from coterie.machine.limits.throttle import DutyCycle
     from coterie.scripts.relaunch import JoinCommand
@@ -133,7 +133,7 @@ def wait_as_spare(
 
 def choose_name(name: str | None) -> str:
     """Return the agent's name, by default the host name, or raise JoinError if it is invalid."""
-    from coterie.transport.control.admission import check_agent_name, to_agent_name
+    from coterie.cluster.transport.control.admission import check_agent_name, to_agent_name
 
     if name is None:
         return to_agent_name(socket.gethostname())
@@ -165,14 +165,14 @@ def _join_in_workspace(
 
     With None, the caller joins as usual. A machine that accepts no code only checks its own copies.
     """
-    from coterie.transport.connection.locator import Locator
-    from coterie.transport.control.keys import JoinKey
+    from coterie.cluster.transport.connection.locator import Locator
+    from coterie.cluster.transport.control.keys import JoinKey
 
     key = key if isinstance(key, JoinKey) else JoinKey.read(key)
     if not Locator.of(endpoint, key).has_workspace:
         return None
+    from coterie.cluster.workspaces.node_workspace import node_location
     from coterie.launch.processes.workspace_agents import WorkspaceJoin
-    from coterie.workspaces.node_workspace import node_location
 
     if node_location():  # This is one of those agents. A lender has put it in the pairing's folder.
         os.chdir(os.environ["PWD"])
@@ -200,8 +200,8 @@ def _check_access(
     while_waiting: Callable[[], None] = lambda: None,
 ) -> str:
     """Check the key before the slow import of torch, and return the name to join with."""
-    from coterie.transport.control import channel
-    from coterie.transport.control.keys import JoinKey
+    from coterie.cluster.transport.control import channel
+    from coterie.cluster.transport.control.keys import JoinKey
 
     join_key = key if isinstance(key, JoinKey) else JoinKey.read(key)
     if waits:

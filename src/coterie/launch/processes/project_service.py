@@ -6,14 +6,14 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
+from coterie.cluster.transport.fetch.broker import FetchBroker
+from coterie.cluster.workspaces import messages
+from coterie.cluster.workspaces.messages import LackReport
+from coterie.cluster.workspaces.node_workspace import Lacked
+from coterie.cluster.workspaces.project_offer import ProjectOffer
 from coterie.config.job import Job
-from coterie.coordinator.state.base_run import BaseCoordinator
+from coterie.rounds.coordinator.state.base_run import BaseCoordinator
 from coterie.runs.log.event_text import printable
-from coterie.transport.fetch.broker import FetchBroker
-from coterie.workspaces import messages
-from coterie.workspaces.messages import LackReport
-from coterie.workspaces.node_workspace import Lacked
-from coterie.workspaces.project_offer import ProjectOffer
 
 Verdict = tuple[list[str], bool, str]  # a machine's agents, whether they must leave, and why
 

@@ -1,4 +1,4 @@
-"""The process of a replica or a stage, whether its pool has started it or it has joined."""
+"""The process of a replica or a stage, whether its host has started it or it has joined."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from coterie.agents.files.from_pretrained import inherit_backup_models
-from coterie.agents.runtime.preemption import was_terminated
 from coterie.cluster.host.local_stages import AgentStart, read_parent
+from coterie.cluster.received.from_pretrained import inherit_backup_models
+from coterie.cluster.transport.data.calls import CallAnswerer
+from coterie.cluster.transport.fetch.client import FetchClient
+from coterie.cluster.workers.wire import REPLICA
 from coterie.config.installed import REPLICA_PACKAGES, require_package
 from coterie.errors import EXIT_FAILED, EXIT_TERMINATED
 from coterie.machine.compute.memory_limit import own_limit_bytes
@@ -23,23 +25,21 @@ from coterie.machine.limits.throttle import DutyCycle
 from coterie.machine.network.event_loop import run_with_sockets
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.standby import FLAG, receive_arguments
-from coterie.stages.wire import REPLICA
-from coterie.transport.data.calls import CallAnswerer
-from coterie.transport.fetch.client import FetchClient
+from coterie.rounds.agents.runtime.preemption import was_terminated
 
 if TYPE_CHECKING:
-    from coterie.stages.worker import Services, StageWorker
+    from coterie.cluster.workers.worker import Services, StageWorker
 
 LAST_RESPONSES_S = 0.5  # the time that a hung agent gets to send its error responses
 
 # An agent imports only the services that it is asked for, which saves memory.
 SERVICES = {
-    "agent": "coterie.stages.measure:AgentService",
-    "weights": "coterie.stages.weights:WeightsService",
-    "train": "coterie.stages.training.stage:TrainingStage",
-    "teach": "coterie.stages.training.stage:TrainingStage",
-    "generator": "coterie.stages.post_training.generator:GeneratorService",
-    "generate": "coterie.stages.generation.stage:GenerationStage",
+    "agent": "coterie.cluster.workers.measure:AgentService",
+    "weights": "coterie.cluster.workers.weights:WeightsService",
+    "train": "coterie.split.training.stage:TrainingStage",
+    "teach": "coterie.split.training.stage:TrainingStage",
+    "generator": "coterie.split.post_training.generator:GeneratorService",
+    "generate": "coterie.split.generation.stage:GenerationStage",
     "predict": "coterie.serving.stages.stage:PredictionStage",
     "batch": "coterie.serving.batch.service:BatchService",
     REPLICA: "coterie.serving.replicas.replica:Replica",
@@ -47,20 +47,20 @@ SERVICES = {
 
 
 def run_stage_agent(name: str, start: AgentStart, services: Services | None = None) -> bool:
-    """Work for a pool until it ends, and return whether a restarted pool asks to join again.
+    """Work for a host until it ends, and return whether a restarted host asks to join again.
 
     `services` replace those in `SERVICES`.
 
     Raises:
-        ServerLost: If the pool's process is gone and does not come back.
+        ServerLost: If the host's process is gone and does not come back.
     """
     if is_replica := start.offer["service"] == REPLICA:
         for package in REPLICA_PACKAGES:
             require_package(package, "a server's replica")
-    import_torch("coterie.stages.measure")
+    import_torch("coterie.cluster.workers.measure")
+    from coterie.cluster.workers.direct_links import DirectLinks
+    from coterie.cluster.workers.worker import StageContext, StageWorker
     from coterie.machine.compute.torch_device import best_device
-    from coterie.stages.direct_links import DirectLinks
-    from coterie.stages.worker import StageContext, StageWorker
 
     factories = {each: partial(_create, path) for each, path in SERVICES.items()}
     with (
@@ -77,14 +77,14 @@ def run_stage_agent(name: str, start: AgentStart, services: Services | None = No
 
 
 def run_local_agent(name: str, services: Services | None = None) -> None:
-    """Work for the pool that has started this process."""
+    """Work for the host that has started this process."""
     start = read_parent()
     inherit_backup_models()
     run_stage_agent(name, start, services)
 
 
 async def _respond(name: str, start: AgentStart, worker: StageWorker) -> bool:
-    about = f"{start.offer['pool_id']} {os.getpid()} {secrets.token_hex(8)}".encode()
+    about = f"{start.offer['host_id']} {os.getpid()} {secrets.token_hex(8)}".encode()
     answerer = CallAnswerer(start.offer["address"], start.key, name, [about], start.forwarder)
     worker.watch(partial(_exit_after_hang, name))
     with keep_awake((lambda: answerer.is_connected) if start.offer.get("trains") else has_requests):
@@ -110,7 +110,7 @@ def _create(path: str, context: object) -> object:
 
 
 def main() -> None:
-    """Run the local agent that the arguments name, or that a pool names later."""
+    """Run the local agent that the arguments name, or that a host names later."""
     if sys.argv[1] == FLAG:
         from coterie.cluster.host.local_stages import STAGE_MODULES
 

@@ -11,16 +11,16 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from coterie.cluster.transport.control.keys import JoinKey
+from coterie.cluster.transport.fetch.client import FetchClient
+from coterie.cluster.workspaces import messages
+from coterie.cluster.workspaces.messages import MAX_PROBLEM_LENGTH, LackReport
+from coterie.cluster.workspaces.node_workspace import NodeWorkspace, ProjectAccess, Start
+from coterie.cluster.workspaces.plan import workspaces_folder
+from coterie.cluster.workspaces.session import Machine
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.launch.processes.gpu_agents import join_in_children
 from coterie.machine.host.pause import lending_folder
-from coterie.transport.control.keys import JoinKey
-from coterie.transport.fetch.client import FetchClient
-from coterie.workspaces import messages
-from coterie.workspaces.messages import MAX_PROBLEM_LENGTH, LackReport
-from coterie.workspaces.node_workspace import NodeWorkspace, ProjectAccess, Start
-from coterie.workspaces.plan import workspaces_folder
-from coterie.workspaces.session import Machine
 
 REPORT_S = 0.1  # An agent needs longer than this to get from its set-up to its first step.
 REPORT_TIMEOUT_S = 5.0

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from coterie.cluster.transport.data.nccl import has_nccl
 from coterie.config.installed import require_package
 from coterie.data.pretrained.model_files import download
 from coterie.data.pretrained.weights import ModelSource
@@ -28,7 +29,6 @@ from coterie.machine.limits.resources import (
     read_text,
     tool_output,
 )
-from coterie.transport.data.nccl import has_nccl
 
 LANGUAGE_PACKAGES = ("transformers", "peft")
 SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -11,8 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from coterie.agents.files.from_pretrained import using_backup_models
 from coterie.cluster.host.local_workers import local_agent_names
+from coterie.cluster.received.from_pretrained import using_backup_models
+from coterie.cluster.transport.control.admission import to_agent_name
 from coterie.config.hidden_secrets import hide_values_in
 from coterie.config.installed import check_installed
 from coterie.config.job import Job, Script, load_job, parse_job
@@ -29,7 +30,6 @@ from coterie.data.pretrained.base_model import pinned, with_pinned_teacher
 from coterie.data.pretrained.task_model import pinned_pretrained
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.launch.result import RunResult
-from coterie.launch.split.split_choice import is_split
 from coterie.launch.start.caller_requests import CallerRequests, callers_functions, check_offered
 from coterie.launch.start.changed_scores import comparable_scores
 from coterie.launch.start.command_clock import note_group_start
@@ -61,9 +61,9 @@ from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.log.event_text import EventCallback
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.runs.tracker_processes import TrackerProcesses
+from coterie.split.run.choice import is_split
 from coterie.sync.parser import parse
 from coterie.tracebacks import is_of_user_code, traceback_of
-from coterie.transport.control.admission import to_agent_name
 
 if TYPE_CHECKING:
     from coterie.launch.in_process.single_device import SingleDeviceRun
@@ -155,7 +155,7 @@ def check_launch(job: Job, resume: Path | None) -> tuple[Job, ResumePoint | None
     job = pin_base_model(pin_versions(job, checkpoint_folder), checkpoint_folder)
     job = pin_script_mode(job, _resumed_meta(resume, checkpoint_folder))
     if job.task is not None and job.task.kind == "language_model":
-        from coterie.launch.split.optimizer_bits import pin_optimizer_bits
+        from coterie.split.run.optimizer_bits import pin_optimizer_bits
 
         job = pin_optimizer_bits(job, checkpoint_folder)
     return job, resume_point, is_split(job, checkpoint_folder)
@@ -216,7 +216,7 @@ def _workspace_variables(job: Job) -> dict[str, str]:
             "--input, --env and --secret are sent with the job's code, which this run does not "
             "offer. Use --invite without `agents.ship=false`, or remove them."
         )
-    from coterie.workspaces.project_offer import run_variables
+    from coterie.cluster.workspaces.project_offer import run_variables
 
     return run_variables(job)
 

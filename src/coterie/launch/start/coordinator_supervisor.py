@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from coterie.cluster.host.run_keys import remove_keys
+from coterie.cluster.transport.connection.listen_addresses import remember_interfaces
 from coterie.debug_log import DEBUG_PREFIX
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError, TrainingError
 from coterie.launch.result import RunResult
@@ -41,7 +42,6 @@ from coterie.runs.log.event_log import WARNING_PREFIX, count_events, follow
 from coterie.runs.log.event_text import EventCallback
 from coterie.runs.log.process_logs import COORDINATOR, append_line
 from coterie.runs.recorder import unsaved_steps_warning
-from coterie.transport.connection.listen_addresses import remember_interfaces
 
 # Each Ctrl-C sends the next of these signals to the coordinator; after the last one it is killed.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)

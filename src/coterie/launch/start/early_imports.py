@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 FORK_VARIABLE = "COTERIE_FORK"
 Workload = Literal["script", "task", "language_model", "pretrained", "job_file"]
-SPLIT_COMMAND = module_command("coterie.launch.split.split_process")
+SPLIT_COMMAND = module_command("coterie.launch.processes.split_process")
 PRETRAINED_NAMES = ("transformers:AutoTokenizer", "transformers:PreTrainedModel")
 WORKLOAD_NAMES = {
     "pretrained": PRETRAINED_NAMES,

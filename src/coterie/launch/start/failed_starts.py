@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
+from coterie.cluster.transport.control.messages import LeaveRequest
 from coterie.runs.folder.run_folder import RunRefused
 from coterie.runs.log.event_text import Event, EventCallback
-from coterie.transport.control.messages import LeaveRequest
 
 MAX_FAILURES = 3  # of one agent
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
+from coterie.cluster.transport.control.messages import LeaveRequest
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.monitor.curves import Position, scalars
 from coterie.monitor.dashboard.agents import ABSENT_STATES, AgentRecord, Timeline
@@ -23,7 +24,6 @@ from coterie.runs.log.event_text import (
     texts_of,
 )
 from coterie.runs.log.plan_text import describe_plan, strategy_name, with_strategy_names
-from coterie.transport.control.messages import LeaveRequest
 
 MAX_ALTERNATIVES = 8
 SETTLED_S = 10.0

@@ -17,6 +17,8 @@ import psutil
 from packaging.requirements import Requirement
 
 import coterie
+from coterie.cluster.transport.control.admission import to_agent_name
+from coterie.cluster.transport.pairing.store import PairingStore
 from coterie.errors import JobError
 from coterie.machine.host.identity import machine_id
 from coterie.pool.decision.eligibility import Site
@@ -26,8 +28,6 @@ from coterie.pool.hosts.tunnels import find_tunnel
 from coterie.pool.queue import Queue
 from coterie.pool.running_jobs import NUM_PORTS
 from coterie.pool.versions import await_restart, pool_problem
-from coterie.transport.control.admission import to_agent_name
-from coterie.transport.pairing.store import PairingStore
 
 DEFAULT_FOLDER = "~/.local/share/coterie"
 PROBLEM_S = 15.0  # The tunnel may fail briefly while the machine changes to a new installation.

@@ -10,12 +10,12 @@ from pathlib import Path
 
 from pydantic import BaseModel, Field
 
+from coterie.cluster.transport.pairing.exchange import Identity, Name
+from coterie.cluster.transport.pairing.store import StoredPairing
+from coterie.cluster.transport.pairing.tls import PinnedKeys
 from coterie.errors import JobError
 from coterie.machine.compute.gpu_use import YIELD_ABOVE
 from coterie.machine.files.atomic_file import atomic_write
-from coterie.transport.pairing.exchange import Identity, Name
-from coterie.transport.pairing.store import StoredPairing
-from coterie.transport.pairing.tls import PinnedKeys
 
 
 class Host(BaseModel):

@@ -37,7 +37,7 @@ INPUTS_FOLDER = "first-inputs"  # in it, with what the set-up has read and train
 ROTATED_FOLDER = "rotated"  # in it, with deleted files that a restart may need
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
 CHANGES_FILE = "changes"  # beside the records; it grows by a byte with each change of a rank
-SAVING_FILE = "saving"  # beside the records; see `scripts/saving.py`
+SAVING_FILE = "saving"  # beside the records; see `scripts/files/saving.py`
 SET_ASIDE = "set-aside"
 FILE_TIME_ERROR_NS = 20 * 10**6  # File times lag behind the clock.
 PLACEHOLDER_NS = 400_000_002 * 10**9  # a time in 1982, which every file system can store
@@ -273,7 +273,7 @@ class WrittenFiles:
         self.results = RecordStore(self.folder / "results")
         self.offered = OfferedFiles(self.folder)
         # These are the processes that have started a program, and the endings of the files that
-        # native code reads. See `scripts/folder_fetch.py`.
+        # native code reads. See `scripts/files/folder_fetch.py`.
         self.readers = RecordStore(self.folder / "readers")
         self._remembered: list[Record] = []
 

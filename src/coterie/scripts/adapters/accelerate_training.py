@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from coterie.cluster.transport.control.script_barriers import ScriptBarriers
 from coterie.errors import JobError
 from coterie.leases import count_steps
 from coterie.scripts.adapters.patching import (
@@ -26,7 +27,6 @@ from coterie.scripts.adapters.step_gradient import Part
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.steps.gradient_edits import rescaling
 from coterie.training.optimizer_state import needs_closure
-from coterie.transport.control.script_barriers import ScriptBarriers
 
 ACCELERATE = Library("accelerate", (1, 10))
 NO_BATCH_ERROR = (

@@ -9,6 +9,7 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import ModuleType
 
+from coterie.cluster.transport.control.messages import Scores
 from coterie.machine.dependencies.import_hooks import after_import
 from coterie.scripts.adapters import launcher, unsupported
 from coterie.scripts.adapters.keras.imports import on_torch_backend
@@ -17,7 +18,6 @@ from coterie.scripts.adapters.reported_metrics import metrics_receiver, watch_me
 from coterie.scripts.adapters.script_sources import may_call_join
 from coterie.scripts.user_loop.api import current_agent
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
-from coterie.transport.control.messages import Scores
 
 # Each entry names a library's module, and the function in this package that patches it.
 PATCHES: tuple[tuple[str, str], ...] = (

@@ -24,8 +24,8 @@ from coterie.scripts.adapters.lightning_strategy import FitHooks, SharedStrategy
 from coterie.scripts.adapters.patching import AdaptedScript, Library
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.unsupported import is_called_by_script, script_place
+from coterie.scripts.files.write_watcher import current_watcher
 from coterie.scripts.user_loop.group_agent import GroupAgent
-from coterie.scripts.write_watcher import current_watcher
 
 Original = Callable[..., Any]
 DEVICES_WARNING = (

@@ -12,6 +12,7 @@ import torch
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from coterie.cluster.transport.control.messages import ScriptSteps
 from coterie.scripts.adapters.lightning_internals import (
     clear_epoch_sums,
     has_epoch_sums,
@@ -30,7 +31,6 @@ from coterie.scripts.adapters.step_gradient import Part
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.move_obstacles import LoopStatus
 from coterie.scripts.user_loop.proxies import OptimizerProxy
-from coterie.transport.control.messages import ScriptSteps
 
 T = TypeVar("T")
 Closure = Callable[[], Any]

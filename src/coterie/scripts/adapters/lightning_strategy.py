@@ -22,8 +22,8 @@ from coterie.scripts.adapters.lightning_fit import LightningFit
 from coterie.scripts.adapters.lightning_internals import combine_epoch_metrics, combine_step_metrics
 from coterie.scripts.adapters.lightning_progress import has_own_state
 from coterie.scripts.adapters.refusals import real_ranks_needed
+from coterie.scripts.files.write_watcher import saving_checkpoint
 from coterie.scripts.user_loop.proxies import LoaderProxy
-from coterie.scripts.write_watcher import saving_checkpoint
 from coterie.training.optimizer_state import needs_closure
 
 if TYPE_CHECKING:

@@ -17,13 +17,13 @@ from typing import Any, NoReturn, TypeVar
 
 import torch
 
+from coterie.cluster.transport.control.rank_messages import Relaunch
 from coterie.config.job import Launcher
 from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.machine.dependencies.private_names import missing_error
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.sync.real_ranks import is_plain, unsupported_transform
-from coterie.transport.control.rank_messages import Relaunch
 
 T = TypeVar("T")
 REAL_RANKS_REMEDY = (

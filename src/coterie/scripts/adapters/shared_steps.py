@@ -29,6 +29,7 @@ from coterie.scripts.adapters.script_batches import EpochOrder, Items, ScriptBat
 from coterie.scripts.adapters.step_gradient import Part, StepGradient
 from coterie.scripts.adapters.step_shares import RoundSteps
 from coterie.scripts.adapters.timed_steps import fill_batches, step_for
+from coterie.scripts.files.write_watcher import saving_checkpoint
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.losses.loss_check import CheckSettings, LossCheck
 from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes
@@ -37,7 +38,6 @@ from coterie.scripts.user_loop.steps.script_calls import wrap_backward
 from coterie.scripts.user_loop.steps.step_share import Share
 from coterie.scripts.user_loop.thread_handoff import EpochRequest, StepRequest
 from coterie.scripts.user_loop.wrappers import PreparedObjects
-from coterie.scripts.write_watcher import saving_checkpoint
 
 T = TypeVar("T")
 ORDER_ERROR = (

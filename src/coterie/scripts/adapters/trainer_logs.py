@@ -14,11 +14,11 @@ from contextlib import contextmanager, suppress
 from itertools import count
 from typing import Any, TypedDict
 
+from coterie.cluster.transport.control.step_losses import StepLosses, StepPart, Totals, add_totals
 from coterie.errors import TrainingError
 from coterie.scripts.adapters.shared_steps import SharedSteps
 from coterie.scripts.adapters.trainer_callbacks import as_plain
 from coterie.scripts.user_loop.group_agent import GroupAgent
-from coterie.transport.control.step_losses import StepLosses, StepPart, Totals, add_totals
 
 MAX_OPEN_STEPS = 200  # after which the figures are combined even without a log
 POLL_INTERVAL_S = 1.0

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from coterie.cluster.transport.control.messages import ScriptSteps
 from coterie.errors import CheckpointError
 from coterie.scripts.adapters.accelerate_training import AcceleratedTraining
 from coterie.scripts.adapters.refusals import real_ranks_needed
@@ -41,7 +42,6 @@ from coterie.scripts.user_loop.losses.model_calls import leaving_no_trace
 from coterie.scripts.user_loop.move_obstacles import LoopStatus
 from coterie.scripts.user_loop.steps.step_share import Share
 from coterie.tasks.datasets.samples import to_device
-from coterie.transport.control.messages import ScriptSteps
 
 Original = Callable[..., Any]
 REPLACED = (

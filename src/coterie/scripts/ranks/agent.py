@@ -14,6 +14,19 @@ from typing import Any
 
 import torch
 
+from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.channel import ControlClient, identity_environment
+from coterie.cluster.transport.control.file_chunks import FileAssembler
+from coterie.cluster.transport.control.rank_messages import (
+    RankExit,
+    RankOrder,
+    RankPlace,
+    RankSlot,
+    RankStatus,
+    Relaunch,
+    TrainedSoFar,
+)
+from coterie.cluster.transport.data.address_store import AddressStoreServer
 from coterie.config.job import Job
 from coterie.config.user_code import shipped_code_advice
 from coterie.errors import EXIT_FAILED, JoinError, quoted
@@ -32,27 +45,14 @@ from coterie.machine.network.addresses import (
 )
 from coterie.runs.folder.written_files import WrittenFiles
 from coterie.runs.log.event_text import printable
-from coterie.scripts.folder_scan import FolderScan
+from coterie.scripts.files.folder_scan import FolderScan
+from coterie.scripts.files.write_watcher import record_after_kill, unwatched
 from coterie.scripts.ranks.backend.choice import COTERIE, choose_backend, describe_backend
 from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess, SnapshotSettings
 from coterie.scripts.ranks.files.read_filter import INTERRUPTED, ReadFilter
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.scripts.ranks.rank_process import RankProcess, torchrun_environment
 from coterie.scripts.ranks.snapshot_files import SnapshotSender, write_snapshot
-from coterie.scripts.write_watcher import record_after_kill, unwatched
-from coterie.transport.control import messages
-from coterie.transport.control.channel import ControlClient, identity_environment
-from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.rank_messages import (
-    RankExit,
-    RankOrder,
-    RankPlace,
-    RankSlot,
-    RankStatus,
-    Relaunch,
-    TrainedSoFar,
-)
-from coterie.transport.data.address_store import AddressStoreServer
 
 POLL_S = 0.2
 REPEAT_S = 2.0  # between equal statuses

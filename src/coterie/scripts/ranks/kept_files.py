@@ -14,9 +14,9 @@ from itertools import takewhile
 from pathlib import Path
 from urllib.parse import quote, unquote
 
+from coterie.cluster.transport.fetch.files import extends
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.folder.written_files import stamp_of
-from coterie.transport.fetch.files import extends
 
 KEPT_FOLDER = "earlier-files"
 OUTSIDE_FOLDER = ".outside"  # has the files from outside the project, under their absolute paths

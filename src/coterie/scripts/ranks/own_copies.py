@@ -15,6 +15,7 @@ import torch
 from filelock import FileLock
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from coterie.cluster.transport.fetch.own_copies import ComparedPaths, DifferingCopies, OwnCopies
 from coterie.config.project_files import ENVIRONMENT_MARKS, PACKAGE_FOLDERS
 from coterie.machine.dependencies.native_packages import (
     has_unseen_readers,
@@ -29,11 +30,10 @@ from coterie.machine.files.records import records_folder
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.folder.written_files import WrittenFiles, is_within, timestamp_ns
 from coterie.runs.log.event_text import join_some
-from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
-from coterie.scripts.write_watcher import is_unwatched, unwatched
+from coterie.scripts.files.file_layer import Calls, Handler, Policy, absolute_path, intercept
+from coterie.scripts.files.write_watcher import is_unwatched, unwatched
 from coterie.tasks.datasets.contents.files import CODE_SUFFIXES
 from coterie.tasks.sharing.loading import TRIAL_EVENT
-from coterie.transport.fetch.own_copies import ComparedPaths, DifferingCopies, OwnCopies
 
 MAX_REQUEST_FILES = 20_000
 DIFFERS = (

@@ -18,8 +18,11 @@ import torch.distributed as dist
 from pydantic import TypeAdapter
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from coterie.agents.files.from_pretrained import inherit_backup_models
-from coterie.agents.runtime.script_sigterm import script_sigterm
+from coterie.cluster.received.from_pretrained import inherit_backup_models
+from coterie.cluster.transport.control.keys import JoinKey
+from coterie.cluster.transport.control.rank_messages import Fault
+from coterie.cluster.transport.fetch.endpoint import ProviderUnavailable
+from coterie.cluster.transport.fetch.file_requests import FileRequest, fetch_files
 from coterie.config.installed import install_advice
 from coterie.config.job import Job, parse_job
 from coterie.errors import EXIT_FAILED, CoterieError, quoted
@@ -38,9 +41,13 @@ from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.python_command import allow_imports_from_working_folder
 from coterie.machine.processes.signals import SIGKILL, send_signal
 from coterie.machine.processes.start_method import fork_by_default
+from coterie.rounds.agents.runtime.script_sigterm import script_sigterm
 from coterie.runs.folder.written_files import WrittenFiles, key_of
 from coterie.scripts.adapters.reported_metrics import metrics_receiver, watch_metrics
-from coterie.scripts.folder_scan import FolderScan
+from coterie.scripts.files.folder_scan import FolderScan
+from coterie.scripts.files.read_on_demand import ReadOnDemand, explains
+from coterie.scripts.files.saved_state import mark_saved_state
+from coterie.scripts.files.write_watcher import WriteWatcher, current_watcher, unwatched
 from coterie.scripts.ranks.backend.install import install_backend
 from coterie.scripts.ranks.contract import RankSetup, RunAccess
 from coterie.scripts.ranks.files.barriers import FileBarrier, wait_for_files
@@ -53,21 +60,14 @@ from coterie.scripts.ranks.restore.catch_up import SkippingFailed
 from coterie.scripts.ranks.restore.follow import following_training
 from coterie.scripts.ranks.restore.origin import OwnCheckpointFailed
 from coterie.scripts.ranks.same_libraries import compare_libraries
-from coterie.scripts.read_on_demand import ReadOnDemand, explains
-from coterie.scripts.saved_state import mark_saved_state
 from coterie.scripts.suspension import prepare_suspension
 from coterie.scripts.user_loop.main_module import become_script, run_main
 from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
-from coterie.scripts.write_watcher import WriteWatcher, current_watcher, unwatched
 from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
-from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.rank_messages import Fault
-from coterie.transport.fetch.endpoint import ProviderUnavailable
-from coterie.transport.fetch.file_requests import FileRequest, fetch_files
 
 if TYPE_CHECKING:
-    from coterie.transport.fetch.client import FetchClient
+    from coterie.cluster.transport.fetch.client import FetchClient
 
 MEMORY_INTERVAL_S = 1.0
 MAX_ERROR_CHARS = 2000
@@ -213,10 +213,10 @@ def _watch_writes(files: WrittenFiles, setup: RankSetup) -> None:
 
 @contextmanager
 def _fetching(job: Job, access: RunAccess, link: AgentLink) -> Iterator[Callable[[], FetchClient]]:
-    from coterie.agents.files.run_files import RunFiles
-    from coterie.agents.shared_data import rank_data_access
-    from coterie.transport.connection.locator import Locator
-    from coterie.transport.fetch.client import FetchClient
+    from coterie.cluster.received.run_files import RunFiles
+    from coterie.cluster.transport.connection.locator import Locator
+    from coterie.cluster.transport.fetch.client import FetchClient
+    from coterie.rounds.agents.shared_data import rank_data_access
 
     run = access.endpoint, JoinKey.parse(access.key), access.name
 
@@ -241,8 +241,8 @@ def _guard_copies(
     connect: Callable[[], FetchClient],
     refuse: Callable[[str], NoReturn],
 ) -> AbstractContextManager[None]:
+    from coterie.cluster.transport.fetch.own_copies import OWN_COPIES, ComparedPaths
     from coterie.scripts.ranks.own_copies import OwnCopyGuard
-    from coterie.transport.fetch.own_copies import OWN_COPIES, ComparedPaths
 
     assert job.script is not None
     connection_of = cache(lambda pid: connect())  # A forked process needs its own.

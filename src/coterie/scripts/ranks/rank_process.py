@@ -14,6 +14,8 @@ from typing import IO, Any
 import psutil
 from pydantic import TypeAdapter
 
+from coterie.cluster.transport.control.messages import ScriptOutput
+from coterie.cluster.transport.control.rank_messages import RankExit, RankSlot
 from coterie.errors import EXIT_FAILED
 from coterie.machine.compute.devices import gpu_environment
 from coterie.machine.processes.child_process import exit_code_if_silent, kill_group, start_process
@@ -22,8 +24,6 @@ from coterie.machine.processes.signals import SIGABRT
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
 from coterie.scripts.ranks.contract import RankSetup
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
-from coterie.transport.control.messages import ScriptOutput
-from coterie.transport.control.rank_messages import RankExit, RankSlot
 
 RANK_COMMAND = module_command("coterie.scripts.ranks", is_unbuffered=True)
 RELAY_COMMAND = module_command("coterie.machine.console.output_relay")

@@ -9,11 +9,11 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from coterie.cluster.transport.control.file_chunks import split_file
+from coterie.cluster.transport.control.file_offers import FileOffer
+from coterie.cluster.transport.control.messages import DataWarning, WireMessage
+from coterie.cluster.transport.control.rank_messages import RanksSaved
 from coterie.runs.checkpoints.staged_files import StagedFile
-from coterie.transport.control.file_chunks import split_file
-from coterie.transport.control.file_offers import FileOffer
-from coterie.transport.control.messages import DataWarning, WireMessage
-from coterie.transport.control.rank_messages import RanksSaved
 
 
 class SnapshotSender:

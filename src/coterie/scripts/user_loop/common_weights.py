@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NoReturn
 
-from coterie.agents.group.worker import Worker
+from coterie.cluster.transport.control.messages import WeightsUsed, WireMessage
+from coterie.rounds.agents.group.worker import Worker
 from coterie.scripts.user_loop.loop import ScriptLoop
 from coterie.scripts.user_loop.thread_handoff import LoopRequest, StepRequest
 from coterie.scripts.user_loop.weight_watch import WeightWatch
-from coterie.transport.control.messages import WeightsUsed, WireMessage
 
 
 class CommonWeights:

@@ -14,10 +14,10 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from coterie.agents.profiling.tensors import tensors_in
 from coterie.debug_log import log_fallback
 from coterie.machine.dependencies.signatures import signature_of
 from coterie.machine.dependencies.torch_internals import remove_user_hooks
+from coterie.rounds.agents.profiling.tensors import tensors_in
 from coterie.scripts.user_loop.batches.drawn_batches import DrawnSamples
 from coterie.scripts.user_loop.batches.prefetch import fetch_batch
 from coterie.scripts.user_loop.loop import ScriptLoop

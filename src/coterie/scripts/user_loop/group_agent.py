@@ -16,13 +16,28 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from coterie.agents.group.worker import Worker
-from coterie.agents.profiling.quick_start import StepProfiler
-from coterie.agents.runtime import effects
-from coterie.agents.runtime.best_sender import BestSender
-from coterie.agents.runtime.executor import run_effects
-from coterie.agents.runtime.file_sender import FileSender
-from coterie.agents.runtime.raised_error import AgentFailed
+from coterie.cluster.transport.control.data_fingerprint import DataFingerprint
+from coterie.cluster.transport.control.messages import (
+    BatchDivision,
+    Block,
+    DataWarning,
+    EpochOrder,
+    Hello,
+    MovePrepared,
+    PrepareMove,
+    RunFailed,
+    Scores,
+    ScriptOutput,
+    ScriptSteps,
+    SharedValue,
+    StepLoss,
+    TrackersWanted,
+    WireMessage,
+)
+from coterie.cluster.transport.control.rank_messages import Relaunch
+from coterie.cluster.transport.control.sample_key import SampleKey
+from coterie.cluster.transport.control.script_barriers import ScriptBarriers
+from coterie.cluster.transport.control.step_losses import StepPart, Totals
 from coterie.config.best_metric import BestMetric, best_metric_of
 from coterie.config.job import Job
 from coterie.config.trackers import tracker_names
@@ -30,8 +45,16 @@ from coterie.errors import CoterieError, JobError, TrainingError, quoted
 from coterie.machine.compute.torch_device import fork_random_state, is_machine_error
 from coterie.machine.limits.cpu_quota import make_cores_reader
 from coterie.planner import exact
+from coterie.rounds.agents.group.worker import Worker
+from coterie.rounds.agents.profiling.quick_start import StepProfiler
+from coterie.rounds.agents.runtime import effects
+from coterie.rounds.agents.runtime.best_sender import BestSender
+from coterie.rounds.agents.runtime.executor import run_effects
+from coterie.rounds.agents.runtime.file_sender import FileSender
+from coterie.rounds.agents.runtime.raised_error import AgentFailed
 from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.runs.contents import Contents
+from coterie.scripts.files.write_watcher import current_watcher, unwatched
 from coterie.scripts.interruption import Interruption
 from coterie.scripts.user_loop.api import ScriptAgent, T
 from coterie.scripts.user_loop.batches.batch_order import BatchOrder
@@ -82,7 +105,6 @@ from coterie.scripts.user_loop.steps.whole_batch import (
 from coterie.scripts.user_loop.thread_handoff import LoopRequest, StepRequest
 from coterie.scripts.user_loop.weight_watch import note_compiled_call
 from coterie.scripts.user_loop.wrappers import PreparedObjects, wrap_optimizers
-from coterie.scripts.write_watcher import current_watcher, unwatched
 from coterie.sync.parser import parse
 from coterie.tasks.datasets.contents.summary import summarize_datasets
 from coterie.tasks.datasets.passes import Streamed
@@ -90,28 +112,6 @@ from coterie.tasks.datasets.samples import MapStyle
 from coterie.training.optimizer_state import needs_closure
 from coterie.training.parameter_vector import named_parameters
 from coterie.training.user_loop import CountRound
-from coterie.transport.control.data_fingerprint import DataFingerprint
-from coterie.transport.control.messages import (
-    BatchDivision,
-    Block,
-    DataWarning,
-    EpochOrder,
-    Hello,
-    MovePrepared,
-    PrepareMove,
-    RunFailed,
-    Scores,
-    ScriptOutput,
-    ScriptSteps,
-    SharedValue,
-    StepLoss,
-    TrackersWanted,
-    WireMessage,
-)
-from coterie.transport.control.rank_messages import Relaunch
-from coterie.transport.control.sample_key import SampleKey
-from coterie.transport.control.script_barriers import ScriptBarriers
-from coterie.transport.control.step_losses import StepPart, Totals
 
 MAX_MESSAGE_PARTS = 100
 ENDED_BEHIND_ERROR = (

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from coterie.cluster.transport.control.messages import BatchDivision
 from coterie.errors import JobError, NonFiniteError, TrainingError
 from coterie.scripts.user_loop.batches.batch_order import BatchOrder
 from coterie.scripts.user_loop.batches.read_ahead import (
@@ -50,7 +51,6 @@ from coterie.training.user_loop import (
     StepSkipped,
     Successor,
 )
-from coterie.transport.control.messages import BatchDivision
 
 MAX_DROPPED_BATCHES = 20  # in a row: a gradient scaler has found its scale by then
 MAX_LATE_EPOCHS = 10_000  # that a script may begin after the run has ended

@@ -12,13 +12,13 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from coterie.cluster.transport.control.messages import MovePrepared, PrepareMove
+from coterie.cluster.transport.fetch.files import block_hash, describe
+from coterie.cluster.transport.fetch.shared_folder import is_hidden, name_files
 from coterie.machine.files.records import records_folder
 from coterie.runs.folder.written_files import UNWATCHED, WrittenFiles
-from coterie.scripts.write_watcher import WriteWatcher
+from coterie.scripts.files.write_watcher import WriteWatcher
 from coterie.training.serialization import pack_state
-from coterie.transport.control.messages import MovePrepared, PrepareMove
-from coterie.transport.fetch.files import block_hash, describe
-from coterie.transport.fetch.shared_folder import is_hidden, name_files
 
 NOT_SENT = "the script writes to {}, from where no files are sent"
 TEMPORARY = re.compile(r"tmp|torch|pymp-|coterie|\.$")  # how libraries begin their names there

@@ -9,9 +9,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NoReturn
 
-from coterie.agents.runtime.preemption import exit_without_unwinding
-from coterie.agents.runtime.raised_error import AgentFailed, AgentRefused
-from coterie.agents.runtime.script_sigterm import script_sigterm
+from coterie.cluster.transport.control.messages import (
+    Goodbye,
+    JobRefused,
+    RunFailed,
+    ScriptEndedEarly,
+)
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.installed import install_advice
 from coterie.config.user_code import shipped_code_advice
@@ -19,18 +22,20 @@ from coterie.errors import CoterieError, JobError, quoted
 from coterie.machine.compute.torch_device import is_machine_error
 from coterie.machine.console.output_relay import write_all
 from coterie.machine.host.lent_agents import OWN_MACHINE_VARIABLE
+from coterie.rounds.agents.runtime.preemption import exit_without_unwinding
+from coterie.rounds.agents.runtime.raised_error import AgentFailed, AgentRefused
+from coterie.rounds.agents.runtime.script_sigterm import script_sigterm
 from coterie.scripts.adapters.install import adapters_installed
+from coterie.scripts.files.write_watcher import current_watcher
 from coterie.scripts.user_loop.batches.drawn_batches import ENDS_HERE_LINE
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.scripts.user_loop.main_module import as_main, run_main
 from coterie.scripts.user_loop.output.script_output import ENDED_LINE, RETURNED_LINE, ScriptPrints
 from coterie.scripts.user_loop.output.set_up_view import HIDDEN_ADVICE
-from coterie.scripts.write_watcher import current_watcher
 from coterie.tasks.building.references import remedy_for
 from coterie.tasks.sharing.loading import is_remote_agent
 from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
-from coterie.transport.control.messages import Goodbye, JobRefused, RunFailed, ScriptEndedEarly
 
 MISSING_FILE = (
     ". If this machine lacks the data, copy it here, send it with --input, or create the dataset "

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from coterie.cluster.transport.control.messages import TaskReady
+from coterie.cluster.transport.control.script_barriers import ScriptBarriers
 from coterie.training.learner import ModelLearner
-from coterie.transport.control.messages import TaskReady
-from coterie.transport.control.script_barriers import ScriptBarriers
 
 
 class ScriptLearner(ModelLearner):

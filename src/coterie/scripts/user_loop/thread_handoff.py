@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from queue import SimpleQueue
 from typing import Any
 
-from coterie.agents.runtime.script_sigterm import script_sigterm
+from coterie.cluster.transport.control.messages import StopSignal
+from coterie.rounds.agents.runtime.script_sigterm import script_sigterm
 from coterie.training.user_loop import (
     Successor,
 )
-from coterie.transport.control.messages import StopSignal
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
+from coterie.cluster.transport.control.messages import StopSignal, UserLoopEnded, WireMessage
 from coterie.scripts.interruption import Interruption
 from coterie.scripts.user_loop.thread_handoff import (
     EndRequest,
@@ -17,7 +18,6 @@ from coterie.scripts.user_loop.thread_handoff import (
 from coterie.training.user_loop import (
     LoopEnded,
 )
-from coterie.transport.control.messages import StopSignal, UserLoopEnded, WireMessage
 
 
 class WorkerRequests:

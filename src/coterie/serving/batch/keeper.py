@@ -1,4 +1,4 @@
-"""Loads a batch job's model on each agent of a pool, and offers those agents as replicas."""
+"""Loads a batch job's model on each connected agent, and offers those agents as replicas."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 
 from pydantic import TypeAdapter
 
+from coterie.cluster.transport.data.calls import CallLost
+from coterie.cluster.workers.connected import OnChange, RemoteAgent, StageFailed, Workers
+from coterie.cluster.workers.wire import Message
 from coterie.errors import JobError
 from coterie.serving.batch.job import Replica, Replicas
 from coterie.serving.batch.messages import ModelInfo
-from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed
-from coterie.stages.wire import Message
-from coterie.transport.data.calls import CallLost
 
 RETRY_S, MAX_RETRY_S = 5.0, 300.0
 MAX_FAILED_LOADS = 3
@@ -27,7 +27,7 @@ DIFFERS = "Its model has other inputs or outputs. Install the same packages on a
 class BatchKeeper:
     """Follows each agent in its own task. `load` calls an agent's `batch.load`."""
 
-    pool: AgentPool
+    workers: Workers
     replicas: Replicas
     load: Callable[[RemoteAgent], Awaitable[Message]]
     on_change: OnChange
@@ -39,13 +39,13 @@ class BatchKeeper:
         """Follow the agents until this task is cancelled."""
         tasks: dict[RemoteAgent, asyncio.Task[None]] = {}
         while True:
-            self.pool.dismiss(self.pool.leaving)
-            self.pool.changed.clear()
+            self.workers.dismiss(self.workers.leaving)
+            self.workers.changed.clear()
             for agent in [each for each in tasks if each.is_lost]:
                 tasks.pop(agent).cancel()
-            for agent in {*self.pool.agents.values()} - {*tasks}:
-                tasks[agent] = self.pool.start(self._follow(agent))
-            await self.pool.changed.wait()
+            for agent in {*self.workers.agents.values()} - {*tasks}:
+                tasks[agent] = self.workers.start(self._follow(agent))
+            await self.workers.changed.wait()
 
     async def _follow(self, agent: RemoteAgent) -> None:
         reason = "Its process has stopped, perhaps for lack of memory."
@@ -56,14 +56,14 @@ class BatchKeeper:
                 if is_hopeless and num_failures >= MAX_FAILED_LOADS:
                     raise JobError(f"{agent.name} cannot load the model. {reason}")
                 self._num_failures[agent.name] += 1
-                with suppress(CallLost):  # The pool reports a lost agent.
+                with suppress(CallLost):  # A lost agent is reported elsewhere.
                     await self._offer(agent)
             except StageFailed as error:
                 if agent.is_local and self._first is None:
                     self.replicas.inbox.put(JobError(error.reason))
                     return
                 self.on_change(agent.name, "refused", reason := error.reason)
-                self.pool.tell(agent, f"This machine cannot work for the job now: {reason}")
+                self.workers.tell(agent, f"This machine cannot work for the job now: {reason}")
             except Exception as error:
                 self.replicas.inbox.put(error)
                 return

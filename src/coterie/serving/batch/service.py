@@ -11,6 +11,9 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from coterie.cluster.workers.transfer import in_background, receive_temporarily
+from coterie.cluster.workers.wire import Message
+from coterie.cluster.workers.worker import StageContext, command
 from coterie.data.pretrained.received_models import received_model
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_import import keep_freed_memory, rare_collections
@@ -18,9 +21,6 @@ from coterie.serving.batch.messages import LOCAL_USE, ModelInfo, Order
 from coterie.serving.batch.predictor import Predictor
 from coterie.serving.loading.open import open_model
 from coterie.serving.replicas.model_files import ModelFiles, open_sent
-from coterie.stages.transfer import in_background, receive_temporarily
-from coterie.stages.wire import Message
-from coterie.stages.worker import StageContext, command
 
 
 class BatchService:

@@ -11,11 +11,11 @@ from functools import lru_cache
 from hmac import compare_digest
 from pathlib import Path
 
+from coterie.cluster.transport.control.keys import write_secret
 from coterie.config.text_encoding import decode_text
 from coterie.errors import JobError
 from coterie.serving.http.origins import Origins
 from coterie.serving.http.response import Refusal
-from coterie.transport.control.keys import write_secret
 
 # Only this machine or its network can assign these names, so no other site can own them.
 LOCAL_ENDINGS = (".localhost", ".local", ".internal")

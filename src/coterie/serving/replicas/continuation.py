@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 
 import orjson
 
+from coterie.cluster.transport.data.calls import CallLost
 from coterie.serving.http.events import PROGRESS, Emit
 from coterie.serving.http.response import Refusal
-from coterie.serving.replicas.pool import MAX_LOST, MAX_PAUSE_S, ReplicaLoad, ReplicaPool
+from coterie.serving.replicas.router import MAX_LOST, MAX_PAUSE_S, ReplicaLoad, ReplicaRouter
 from coterie.serving.replicas.wire import Frames, Request, status_of
-from coterie.transport.data.calls import CallLost
 
 RETRY_S = 0.5
 MAX_CHATS = 4096
@@ -28,7 +28,7 @@ MAX_PARSED_BYTES = 1 << 20
 class Continuation:
     """A request for generated text, and the progress that replicas have made with it."""
 
-    pool: ReplicaPool
+    router: ReplicaRouter
     request: Request
     emit: Emit
     _records: list[bytes] = field(default_factory=list)
@@ -44,17 +44,17 @@ class Continuation:
         full: set[str] = set()
         too_small: set[str] = set()  # have refused the request, perhaps for their context
         chat, has_history = _identify_chat(self.request.body)
-        cached = self.pool.chat_replicas.get(chat, "") if has_history else ""
+        cached = self.router.chat_replicas.get(chat, "") if has_history else ""
         while len(self._lost) < MAX_LOST:
             name = await self._choose(cached, avoid={*self._lost, *full, *too_small})
             self._remember(chat, name)
             try:
-                response = await self._call(name, self.pool.token_routing.loads[name])
+                response = await self._call(name, self.router.token_routing.loads[name])
             except CallLost as error:
                 if error.was_sent:
                     self._lost.append(name)
             else:
-                others = self.pool.token_routing.loads.keys() - {*self._lost, *too_small, name}
+                others = self.router.token_routing.loads.keys() - {*self._lost, *too_small, name}
                 if (
                     status_of(response) == 400
                     and name not in too_small
@@ -70,7 +70,7 @@ class Continuation:
                         return response
                     await asyncio.sleep(RETRY_S)
                     full.clear()
-            self.pool.num_retries += 1
+            self.router.num_retries += 1
         raise Refusal(
             502,
             f"The replicas {' and '.join(self._lost)} stopped while they were computing this "
@@ -78,19 +78,19 @@ class Continuation:
         )
 
     def _has_longer_context(self, others: Collection[str], name: str) -> bool:
-        tokens = self.pool.context_tokens
+        tokens = self.router.context_tokens
         return name in tokens and any(tokens.get(each, 0) > tokens[name] for each in others)
 
     async def _choose(self, cached: str, avoid: Collection[str]) -> str:
-        routing = self.pool.token_routing
+        routing = self.router.token_routing
         if cached not in avoid and routing.is_nearly_fastest(cached):
             return cached
         if self._records:
-            return await self.pool.choose(routing, avoid, self._remaining_s())
-        return await self.pool.choose(routing, avoid, MAX_PAUSE_S if self._lost else None)
+            return await self.router.choose(routing, avoid, self._remaining_s())
+        return await self.router.choose(routing, avoid, MAX_PAUSE_S if self._lost else None)
 
     def _remember(self, chat: int, name: str) -> None:
-        replicas = self.pool.chat_replicas
+        replicas = self.router.chat_replicas
         replicas[chat] = name
         replicas.move_to_end(chat)
         if len(replicas) > MAX_CHATS:
@@ -114,7 +114,7 @@ class Continuation:
         request = self.request._replace(headers=[*self.request.headers, *progress])
         load.begin(time.monotonic())
         try:
-            response = await self.pool.call(name, request.frames(), on_part)
+            response = await self.router.call(name, request.frames(), on_part)
         finally:
             load.end(time.monotonic(), has_response=False)
         load.num_answered += status_of(response) == 200

@@ -37,7 +37,7 @@ from coterie.serving.http.routes import (
     server_address,
 )
 from coterie.serving.replicas.continuation import Continuation
-from coterie.serving.replicas.pool import ReplicaPool
+from coterie.serving.replicas.router import ReplicaRouter
 from coterie.serving.replicas.wire import Frames, Request, response_from_frames
 
 # The front has already handled these headers.
@@ -47,28 +47,28 @@ DROPPED_HEADERS = frozenset(
 
 
 class FrontApp:
-    """Forwards requests to a pool, which `open_pool` keeps open while the server runs."""
+    """Forwards requests to a router, which `open_router` keeps open while the server runs."""
 
     def __init__(
         self,
         model: str,
-        open_pool: Callable[[], AbstractAsyncContextManager[ReplicaPool]],
+        open_router: Callable[[], AbstractAsyncContextManager[ReplicaRouter]],
         bodies: BodyReader,
         access: Access,
     ) -> None:
         self.is_ready = True  # until the server ends
         self.has_single_replica = False
         self.figures = ServingFigures()
-        self.failure: Exception | None = None  # why the pool could not be opened
-        self.pool: ReplicaPool | None = None  # None until the server starts
+        self.failure: Exception | None = None  # why the router could not be opened
+        self.router: ReplicaRouter | None = None  # None until the server starts
         self._model = model
-        self._open_pool = open_pool
+        self._open_router = open_router
         self.bodies = bodies
         self.access = access
 
     def replica_figures(self) -> dict[str, dict[str, Any]]:
         """Return each replica's load and response time."""
-        return {} if self.pool is None else self.pool.figures()
+        return {} if self.router is None else self.router.figures()
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -80,13 +80,13 @@ class FrontApp:
     async def _respond(self, scope: Message, receive: Receive) -> Response:
         path = scope["path"]
         headers = dict(scope["headers"])
-        assert self.pool is not None, "the lifespan starts before the first request"
+        assert self.router is not None, "the lifespan starts before the first request"
         if preflight := self.access.origins.admit(scope["method"], headers):
             return preflight
         if path in LIVE_PATHS:
-            return health_response("live", bool(self.pool.routing.loads) or not self.pool.hung)
+            return health_response("live", bool(self.router.routing.loads) or not self.router.hung)
         if path in READY_PATHS:
-            return health_response("ready", self.is_ready and self.pool.is_ready)
+            return health_response("ready", self.is_ready and self.router.is_ready)
         if path not in OPEN_PATHS:
             self.access.check(headers)
         if path == "/metrics":
@@ -114,21 +114,21 @@ class FrontApp:
             self.figures.num_by_status[response.status] += 1
         elif scope["method"] == "POST":
             self.figures.add_response(time.perf_counter() - start_s)
-        elif path.startswith(MODELS_PATH) and (tokens := self.pool.shortest_context_tokens):
+        elif path.startswith(MODELS_PATH) and (tokens := self.router.shortest_context_tokens):
             return _with_context(response, tokens)
         return response
 
     async def _forward(self, request: Request) -> Frames:
-        assert self.pool is not None
+        assert self.router is not None
         self.figures.num_forwarded += 1
         try:
-            return await self.pool.forward(request.frames(), request.was_predicted)
+            return await self.router.forward(request.frames(), request.was_predicted)
         finally:
             self.figures.num_forwarded -= 1
 
     async def _generate(self, request: Request, emit: Emit) -> Frames:
         """Forward a request for generated text, and count its tokens from the replica's records."""
-        assert self.pool is not None
+        assert self.router is not None
         figures = self.figures.generation
 
         def emit_counted(data: bytes, record: bytes) -> None:
@@ -139,27 +139,27 @@ class FrontApp:
             emit(data, record)
 
         with figures.request() as count:
-            return await Continuation(self.pool, request, emit_counted).forward()
+            return await Continuation(self.router, request, emit_counted).forward()
 
     async def _model_metrics(self) -> bytes:
         """Return the model's own metrics, if a single replica computes all requests."""
-        assert self.pool is not None
-        if not (self.has_single_replica and self.pool.routing.loads):
+        assert self.router is not None
+        if not (self.has_single_replica and self.router.routing.loads):
             return b""
         try:
             request = Request("GET", "/metrics", [])
-            *frames, _ = await self.pool.forward(request.frames(), request.was_predicted)
+            *frames, _ = await self.router.forward(request.frames(), request.was_predicted)
         except Refusal:
             return b""
         return only_model_metrics(response_from_frames(frames).body)
 
     def _metrics(self) -> Iterator[Metric]:
         yield from request_metrics(self.figures, self._model)
-        assert self.pool is not None
+        assert self.router is not None
         retries = CounterMetricFamily(
             "coterie_retries", "Requests that were retried.", labels=["model"]
         )
-        retries.add_metric([self._model], self.pool.num_retries)
+        retries.add_metric([self._model], self.router.num_retries)
         yield retries
         responses = CounterMetricFamily(
             "coterie_replica_answers", "Responses of each replica.", labels=["model", "replica"]
@@ -174,10 +174,10 @@ class FrontApp:
         yield waiting
 
     async def _live(self, receive: Receive, send: Send) -> None:
-        """Handle the ASGI lifespan protocol, which opens and closes the pool."""
+        """Handle the ASGI lifespan protocol, which opens and closes the router."""
         await receive()
         try:
-            async with self._open_pool() as self.pool:
+            async with self._open_router() as self.router:
                 await send({"type": "lifespan.startup.complete"})
                 await receive()
         except Exception as error:

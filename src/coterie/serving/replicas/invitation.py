@@ -9,17 +9,17 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from coterie.cluster.host.ray_workers import RayWorkers
+from coterie.cluster.offers.models import ModelOffer
+from coterie.cluster.offers.offer import RunOffer, offer_lines
+from coterie.cluster.transport.control.keys import CoordinatorKeys, JoinKey
+from coterie.cluster.transport.fetch.messages import ModelRequest
+from coterie.cluster.workers.open_workers import WorkerSettings
 from coterie.config.data_paths import with_data_below_root
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
-from coterie.coordinator.files.models import ModelOffer
-from coterie.coordinator.files.offer import RunOffer, offer_lines
 from coterie.data.pretrained.model_files import ADAPTER_FILE, MODULE_FOLDER
 from coterie.errors import JobError
 from coterie.serving.loading.source import Source
-from coterie.stages.open_pool import PoolSettings
-from coterie.transport.control.keys import CoordinatorKeys, JoinKey
-from coterie.transport.fetch.messages import ModelRequest
 
 
 @dataclass(frozen=True)
@@ -43,8 +43,8 @@ class Invitation:
     def __post_init__(self) -> None:
         check_sendable(self.source)
 
-    def extend(self, pool: PoolSettings, models: ModelOffer | None = None) -> PoolSettings:
-        """Let other machines join a pool. Replicas need the `models` of `model_offer`."""
+    def extend(self, workers: WorkerSettings, models: ModelOffer | None = None) -> WorkerSettings:
+        """Let other machines join the workers. Replicas need the `models` of `model_offer`."""
         job = self._job()
         files = RunOffer.of_server(job, self.ships_code, models)
         files = replace(files, state=self.state or files.state)
@@ -54,7 +54,7 @@ class Invitation:
             self.on_open(endpoint, key)
 
         return replace(
-            pool,
+            workers,
             job=job,
             listen=self.listen,
             files=files,

@@ -1,4 +1,4 @@
-"""Routes requests to the agents of a pool that hold the whole model, and keeps them up to date."""
+"""Routes requests to the agents that hold the whole model, and keeps them up to date."""
 
 from __future__ import annotations
 
@@ -10,6 +10,12 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
 
+from coterie.cluster.transport.control.port_forwarder import cancel_all
+from coterie.cluster.transport.data.calls import CallLost
+from coterie.cluster.workers.connected import OnChange, RemoteAgent, Workers, only_losses
+from coterie.cluster.workers.open_workers import WorkerSettings, open_workers
+from coterie.cluster.workers.transfer import send_files
+from coterie.cluster.workers.wire import FORWARDED, REPLICA, Message
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import CoterieError, quoted
 from coterie.machine.doubling_delay import DoublingDelay
@@ -18,14 +24,8 @@ from coterie.serving.models.model import Context
 from coterie.serving.replacing import CHECK_S, MAX_CHECK_S
 from coterie.serving.replicas.invitation import Invitation
 from coterie.serving.replicas.model_files import run_files
-from coterie.serving.replicas.pool import MIN_WAIT_S, ReplicaPool
+from coterie.serving.replicas.router import MIN_WAIT_S, ReplicaRouter
 from coterie.serving.replicas.wire import Frames
-from coterie.stages.open_pool import PoolSettings, open_pool
-from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, only_losses
-from coterie.stages.transfer import send_files
-from coterie.stages.wire import FORWARDED, REPLICA, Message
-from coterie.transport.control.port_forwarder import cancel_all
-from coterie.transport.data.calls import CallLost
 
 MIN_SIMILAR_CONTEXT = 0.9  # Replicas on one machine measure slightly different free memory.
 
@@ -34,21 +34,21 @@ _LOGGER = logging.getLogger("coterie.serving")
 
 @asynccontextmanager
 async def open_replicas(
-    settings: PoolSettings,
+    settings: WorkerSettings,
     on_first: Callable[[str, str, bool, Context | None], object] = lambda *_: None,
     on_change: OnChange = lambda name, state, reason: None,
     invitation: Invitation | None = None,
     max_wait_s: float = MIN_WAIT_S,
-) -> AsyncIterator[ReplicaPool]:
+) -> AsyncIterator[ReplicaRouter]:
     """Yield the replicas once a local one is ready, or at once if none is local.
 
     Raises:
         JobError: If a local replica cannot open the model.
     """
     quiet = replace(settings, service=REPLICA, needs_all=False, on_listen=lambda *_: None)
-    async with open_pool(quiet, only_losses(on_change)) as agents:
+    async with open_workers(quiet, only_losses(on_change)) as agents:
         keeper = ReplicaKeeper(agents, on_change, invitation)
-        keeper.pool.max_wait_s = max(max_wait_s, MIN_WAIT_S)
+        keeper.router.max_wait_s = max(max_wait_s, MIN_WAIT_S)
         keeping = asyncio.create_task(keeper.keep())
         try:
             if settings.local_names:
@@ -60,7 +60,7 @@ async def open_replicas(
                 version = source.weights(invitation.step).version
                 on_first(settings.offer["model"], version, _may_chat(source), None)
             settings.on_listen(agents.endpoint, settings.keys.join_key)
-            yield keeper.pool
+            yield keeper.router
         finally:
             await cancel_all(keeping)
 
@@ -74,10 +74,8 @@ def _may_chat(source: Source) -> bool:
 class ReplicaKeeper:
     """Follows each agent in a task of its own, so that a slow transfer delays no other replica."""
 
-    def __init__(
-        self, agents: AgentPool, on_change: OnChange, invitation: Invitation | None
-    ) -> None:
-        self.pool = ReplicaPool(self._call)
+    def __init__(self, agents: Workers, on_change: OnChange, invitation: Invitation | None) -> None:
+        self.router = ReplicaRouter(self._call)
         self.first_model: asyncio.Future[dict[str, Any]] = asyncio.Future()
         self._agents = agents
         self._on_change = on_change
@@ -153,7 +151,7 @@ class ReplicaKeeper:
             if version and not agent.is_lost and agent.name not in self._ready:
                 self._ready[agent.name] = agent
                 self._warn_if_shorter(agent.name)
-                self.pool.join(agent.name)
+                self.router.join(agent.name)
                 self._on_change(agent.name, "ready", "")
             await asyncio.sleep(delay.seconds)
 
@@ -162,12 +160,12 @@ class ReplicaKeeper:
         if model["version"] and not self.first_model.done():
             self.first_model.set_result(model)
         if context := model.get("context"):
-            self.pool.context_tokens[agent.name] = Context(*context).tokens
+            self.router.context_tokens[agent.name] = Context(*context).tokens
         return str(model["version"])
 
     def _warn_if_shorter(self, name: str) -> None:
-        tokens = self.pool.context_tokens.get(name, 0)
-        if 0 < tokens < MIN_SIMILAR_CONTEXT * (self.pool.shortest_context_tokens or 0):
+        tokens = self.router.context_tokens.get(name, 0)
+        if 0 < tokens < MIN_SIMILAR_CONTEXT * (self.router.shortest_context_tokens or 0):
             _LOGGER.warning(
                 "%s has a context of only %s tokens, which the server now lists. Set --context to "
                 "give all replicas the same one.",
@@ -186,7 +184,7 @@ class ReplicaKeeper:
     def _leave(self, agent: RemoteAgent) -> None:
         if self._ready.get(agent.name) is agent:
             del self._ready[agent.name]
-            self.pool.leave(agent.name)
+            self.router.leave(agent.name)
             self._doubted = {each for each in self._ready.values() if not each.is_local}
 
 

@@ -11,14 +11,14 @@ from typing import Any
 
 import yaml
 
+from coterie.cluster.transport.fetch.files import link_or_copy
+from coterie.cluster.workers.transfer import Files
 from coterie.machine.files.byte_ranges import ByteRange, LocalFile, read_ranges
 from coterie.runs.checkpoints.best_weights import best_file
 from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.serving.loading.source import Source
 from coterie.serving.models.model import ServedModel
-from coterie.stages.transfer import Files
-from coterie.transport.fetch.files import link_or_copy
 
 EVENTS_FILE = "events.jsonl"
 

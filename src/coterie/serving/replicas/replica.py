@@ -8,6 +8,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from coterie.cluster.transport.data.calls import send_part
+from coterie.cluster.workers.transfer import in_background, receive_temporarily
+from coterie.cluster.workers.wire import Message
+from coterie.cluster.workers.worker import StageContext, command
 from coterie.data.pretrained.received_models import received_model
 from coterie.errors import JobError
 from coterie.serving.http.app import Limits, ServingApp
@@ -19,10 +23,6 @@ from coterie.serving.loading.open import open_model
 from coterie.serving.models.model import ServedModel
 from coterie.serving.replicas.model_files import ModelFiles, open_sent
 from coterie.serving.replicas.wire import Frames, Request, response_frames
-from coterie.stages.transfer import in_background, receive_temporarily
-from coterie.stages.wire import Message
-from coterie.stages.worker import StageContext, command
-from coterie.transport.data.calls import send_part
 
 
 class Replica:

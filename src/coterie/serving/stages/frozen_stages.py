@@ -10,8 +10,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie.stages.pool import AgentPool, RemoteAgent, StageFailed
-from coterie.transport.data.calls import CallLost
+from coterie.cluster.transport.data.calls import CallLost
+from coterie.cluster.workers.connected import RemoteAgent, StageFailed, Workers
 
 CHECK_S = 1.0
 # Time is counted in checks, so a pause of the server itself does not count as silence.
@@ -29,7 +29,7 @@ class _Probe:
     _num_blocked: int = 0
     _is_asking: bool = False
 
-    def check(self, pool: AgentPool) -> None:
+    def check(self, workers: Workers) -> None:
         agent = self.agent
         if agent.num_responses != self._num_responses:
             self._num_responses = agent.num_responses
@@ -38,7 +38,7 @@ class _Probe:
             self._num_silent += 1
         else:
             self._is_asking = True
-            pool.start(self._ask())
+            workers.start(self._ask())
         is_silent = self._num_silent >= MAX_SILENT_CHECKS + agent.transfer_s / CHECK_S
         agent.is_frozen = is_silent or self._num_blocked >= MAX_BLOCKED_CHECKS
 
@@ -50,12 +50,12 @@ class _Probe:
         self._is_asking = False
 
 
-async def watch_stages(pool: AgentPool, on_check: Callable[[], object]) -> None:
+async def watch_stages(workers: Workers, on_check: Callable[[], object]) -> None:
     """Update `is_frozen` of each agent and then call `on_check`, until this task is cancelled."""
     probes: dict[RemoteAgent, _Probe] = {}
     while True:
         await asyncio.sleep(CHECK_S)
-        probes = {agent: probes.get(agent) or _Probe(agent) for agent in pool.agents.values()}
+        probes = {agent: probes.get(agent) or _Probe(agent) for agent in workers.agents.values()}
         for probe in probes.values():
-            probe.check(pool)
+            probe.check(workers)
         on_check()

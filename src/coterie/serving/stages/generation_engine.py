@@ -14,6 +14,7 @@ from dataclasses import replace
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from coterie.cluster.workers.remote_agent import RemoteAgent
 from coterie.errors import Unavailable
 from coterie.llm.generation.base_engine import (
     BaseEngine,
@@ -27,8 +28,7 @@ from coterie.llm.generation.request import Draft, GenerationError, Limits
 from coterie.llm.generation.scheduler import Batch, Scheduler, Sequence
 from coterie.llm.generation.speculation.speculator import Speculation, Speculator
 from coterie.serving.stages.generation_pipeline import GenerationPipeline, Pass, Results
-from coterie.stages.generation.wire import Json, write_sampling, write_scoring
-from coterie.stages.remote_agent import RemoteAgent
+from coterie.split.generation.wire import Json, write_sampling, write_scoring
 
 POLL_S = 0.02  # A step returns after this time, so that its caller can add and cancel requests.
 MAX_LOSSES = 4  # without a new token, because the request itself may be what ends the agents

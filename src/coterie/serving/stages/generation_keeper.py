@@ -10,17 +10,17 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from coterie.cluster.transport.data.calls import CallLost
+from coterie.cluster.workers.connected import OnChange, RemoteAgent, StageFailed, Workers
 from coterie.errors import JobError
 from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
 from coterie.model_split import Generation, PlannedStage, Shard, SplitPlan, StageMachine
-from coterie.planner.split.plan import NotEnoughMemory, plan_split
 from coterie.serving.demand import Capacity
 from coterie.serving.stages.generation_engine import StagedEngine
 from coterie.serving.stages.generation_pipeline import GenerationPipeline, LocalCores
 from coterie.serving.stages.generation_weights import GenerationWeights
 from coterie.serving.stages.planning_loop import Keeper, together
-from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed
-from coterie.transport.data.calls import CallLost
+from coterie.split.planning.plan import NotEnoughMemory, plan_split
 
 # A plan must cache the first of these lengths that fits. It gives any spare memory to the caches.
 CONTEXT_TOKENS = (8192, 4096, 2048, 1536, 1280, 1024, 768, 512)
@@ -50,12 +50,12 @@ class GenerationKeeper(Keeper):
 
     def __init__(
         self,
-        pool: AgentPool,
+        workers: Workers,
         engine: StagedEngine,
         weights: GenerationWeights,
         settings: SplitSettings,
     ) -> None:
-        super().__init__(pool, settings.on_change)
+        super().__init__(workers, settings.on_change)
         self.plan: SplitPlan | None = None
         self.on_state: Callable[[], object] = lambda: None
         self._engine = engine

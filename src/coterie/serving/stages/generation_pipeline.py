@@ -13,15 +13,15 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from coterie.cluster.transport.data.calls import CallLost
+from coterie.cluster.workers.chain import Hop, run_chain
+from coterie.cluster.workers.connected import RemoteAgent
+from coterie.cluster.workers.routes import Routes
+from coterie.cluster.workers.wire import Message, Tickets
 from coterie.llm.generation.cache_layout import CacheBudget
 from coterie.llm.generation.request import Sampled
 from coterie.llm.generation.scheduler import Batch, Chunk, Release
-from coterie.stages.chain import Hop, run_chain
-from coterie.stages.generation.wire import Json, read_sampled, write_batch
-from coterie.stages.pool import RemoteAgent
-from coterie.stages.routes import Routes
-from coterie.stages.wire import Message, Tickets
-from coterie.transport.data.calls import CallLost
+from coterie.split.generation.wire import Json, read_sampled, write_batch
 
 URGENT = -1  # The first stage would be idle while an embedding waits behind whole batches.
 

@@ -14,6 +14,8 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from coterie.cluster.transport.control.port_forwarder import cancel_all
+from coterie.cluster.workers.connected import Workers
 from coterie.config.support import unsupported
 from coterie.data.pretrained.loading import load_generation_config
 from coterie.data.pretrained.weights import ModelSource
@@ -36,9 +38,7 @@ from coterie.serving.replacing import NewerModels
 from coterie.serving.stages.generation_engine import StagedEngine
 from coterie.serving.stages.generation_keeper import GenerationKeeper, SplitSettings
 from coterie.serving.stages.generation_weights import GenerationWeights, base_source
-from coterie.stages.generation.check import check_generation
-from coterie.stages.pool import AgentPool
-from coterie.transport.control.port_forwarder import cancel_all
+from coterie.split.generation.check import check_generation
 
 USE_KEYS = frozenset(
     {
@@ -51,7 +51,7 @@ USE_KEYS = frozenset(
     }
 )
 
-OpenPool = Callable[[], AbstractAsyncContextManager[AgentPool]]
+OpenWorkers = Callable[[], AbstractAsyncContextManager[Workers]]
 
 
 @dataclass(frozen=True)
@@ -104,14 +104,14 @@ class GenerationService:
 
     @contextmanager
     def running(
-        self, open_pool: OpenPool, settings: SplitSettings, follows_run: bool = False
+        self, open_workers: OpenWorkers, settings: SplitSettings, follows_run: bool = False
     ) -> Iterator[GenerationKeeper]:
         """Start the agents, and yield once the model can generate or waits for other machines."""
         base = self._weights.model
         check_bits(base.name, quantization_of(base.config), settings.bits)
         started: Future[GenerationKeeper] = Future()
         loop = asyncio.new_event_loop()
-        task = loop.create_task(self._keep(open_pool, settings, started))
+        task = loop.create_task(self._keep(open_workers, settings, started))
         thread = threading.Thread(target=_run_to_end, args=(task,), daemon=True)
         thread.start()
         try:
@@ -128,11 +128,11 @@ class GenerationService:
             raise self.engine.failure
 
     async def _keep(
-        self, open_pool: OpenPool, settings: SplitSettings, started: Future[GenerationKeeper]
+        self, open_workers: OpenWorkers, settings: SplitSettings, started: Future[GenerationKeeper]
     ) -> None:
         try:
-            async with open_pool() as pool:
-                keeper = GenerationKeeper(pool, self.engine, self._weights, settings)
+            async with open_workers() as workers:
+                keeper = GenerationKeeper(workers, self.engine, self._weights, settings)
                 async with keeper.running() as keeping:
                     started.set_result(keeper)
                     await keeping

@@ -9,6 +9,10 @@ from pathlib import Path
 
 import torch
 
+from coterie.cluster.workers.connected import RemoteAgent
+from coterie.cluster.workers.transfer import send_files
+from coterie.cluster.workers.weights import provide_weights
+from coterie.cluster.workers.wire import Message
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.config.support import unsupported
 from coterie.data.pretrained.weights import ModelSource, open_weights
@@ -19,16 +23,12 @@ from coterie.llm.models.size import model_size
 from coterie.llm.models.skeleton import empty_model
 from coterie.llm.models.stored_layout import check_stored
 from coterie.model_split import Generation, ModelSize, PlannedStage
-from coterie.planner.split.memory import PROCESS_BYTES, fits_whole
 from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.serving.loading.in_bits import pretrained_source, trained_bits
 from coterie.serving.loading.source import Source
-from coterie.shards.causal_lm import stored_names
-from coterie.shards.split_size import split_size
-from coterie.stages.pool import RemoteAgent
-from coterie.stages.transfer import send_files
-from coterie.stages.weights import provide_weights
-from coterie.stages.wire import Message
+from coterie.split.planning.memory import PROCESS_BYTES, fits_whole
+from coterie.split.shards.causal_lm import stored_names
+from coterie.split.shards.split_size import split_size
 
 FLOAT_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)  # not quantized
 

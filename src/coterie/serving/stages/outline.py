@@ -10,12 +10,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from coterie.agents.profiling.layer_costs import layer_names
+from coterie.cluster.transport.fetch.files import block_hash
+from coterie.cluster.workers.transfer import Files
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.support import unsupported
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import SeparateTask, TaskSpec
 from coterie.errors import JobError
+from coterie.rounds.agents.profiling.layer_costs import layer_names
 from coterie.runs.checkpoints.safetensors_header import Header, TensorEntry
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.float_inputs import convert_rejected_floats
@@ -30,14 +32,12 @@ from coterie.serving.loading.load import (
 from coterie.serving.loading.open import describe_model
 from coterie.serving.loading.source import Source
 from coterie.serving.models.torch_model import TorchModel, name_outputs
-from coterie.stages.transfer import Files
 from coterie.tasks.building.dataset_task import model_source
 from coterie.tasks.building.table_task import build_model
 from coterie.tasks.datasets.data_signature import INPUT
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.image_models import build_image_model
 from coterie.training.pipeline_stages import split_model
-from coterie.transport.fetch.files import block_hash
 from coterie.world import Layer
 
 NO_MEMORY, IN_MEMORY = "meta", "cpu"  # devices of torch

@@ -10,6 +10,11 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from coterie.cluster.transport.data.calls import CallLost
+from coterie.cluster.workers.chain import Hop, run_chain
+from coterie.cluster.workers.connected import RemoteAgent, StageFailed
+from coterie.cluster.workers.routes import Routes
+from coterie.cluster.workers.wire import Message, Tickets
 from coterie.serving.choose_batching import model_batching
 from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.models.model import Arrays
@@ -17,11 +22,6 @@ from coterie.serving.models.torch_model import TorchModel, as_array
 from coterie.serving.replicas.replica import respond
 from coterie.serving.replicas.wire import Frames
 from coterie.serving.rows import batch_axes, fit_outputs, join_outputs
-from coterie.stages.chain import Hop, run_chain
-from coterie.stages.pool import RemoteAgent, StageFailed
-from coterie.stages.routes import Routes
-from coterie.stages.wire import Message, Tickets
-from coterie.transport.data.calls import CallLost
 
 
 @dataclass(frozen=True)

@@ -8,18 +8,18 @@ from collections.abc import AsyncIterator, Awaitable, Collection, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
 
+from coterie.cluster.transport.control.port_forwarder import cancel_all
+from coterie.cluster.transport.data.calls import CallLost
+from coterie.cluster.workers.connected import OnChange, RemoteAgent, StageFailed, Workers
 from coterie.errors import JobError
 from coterie.serving.demand import Capacity
 from coterie.serving.stages.frozen_stages import watch_stages
-from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed
-from coterie.transport.control.port_forwarder import cancel_all
-from coterie.transport.data.calls import CallLost
 
 
 class Keeper(ABC):
     """Calls `follow` after each change of the agents, and sets aside those that fail."""
 
-    def __init__(self, agents: AgentPool, on_change: OnChange) -> None:
+    def __init__(self, agents: Workers, on_change: OnChange) -> None:
         self.agents = agents
         self.on_change = on_change
         self.has_begun = asyncio.Event()  # set once it serves or waits for other machines

@@ -10,21 +10,27 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from coterie.capacity.serving_pipelines import MeasuredMachine, PipelinePlan, revise_pipelines
+from coterie.cluster.transport.data.calls import CallLost
+from coterie.cluster.workers.connected import (
+    OnChange,
+    RemoteAgent,
+    StageFailed,
+    Workers,
+    only_losses,
+)
+from coterie.cluster.workers.open_workers import WorkerSettings, open_workers
+from coterie.cluster.workers.transfer import send_files
 from coterie.errors import CheckpointError, JobError
 from coterie.serving.demand import Capacity
 from coterie.serving.http.app import Limits
 from coterie.serving.models.torch_model import TorchModel
 from coterie.serving.replacing import NewerModels
-from coterie.serving.replicas.pool import MIN_WAIT_S, ReplicaPool
+from coterie.serving.replicas.router import MIN_WAIT_S, ReplicaRouter
 from coterie.serving.replicas.wire import Frames
 from coterie.serving.stages.outline import MappedWeights, Outline
 from coterie.serving.stages.pipeline import Pipeline, Stages, with_batching
 from coterie.serving.stages.planning_loop import Keeper, together
 from coterie.serving.stages.stage import write_order
-from coterie.stages.open_pool import PoolSettings, open_pool
-from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed, only_losses
-from coterie.stages.transfer import send_files
-from coterie.transport.data.calls import CallLost
 
 _LOGGER = logging.getLogger("coterie.serving")
 
@@ -43,21 +49,21 @@ class StageSettings:
 
 
 class PipelineKeeper(Keeper):
-    """Forms pipelines from the connected machines, and adds them to a pool as replicas.
+    """Forms pipelines from the connected machines, and adds them to a router as replicas.
 
     `on_change` is called with the name of a machine or pipeline, its new state and the reason.
     """
 
     def __init__(
         self,
-        agents: AgentPool,
+        agents: Workers,
         settings: StageSettings,
         weights: MappedWeights,
         on_change: OnChange,
     ) -> None:
         super().__init__(agents, on_change)
-        self.pool = ReplicaPool(self._call, 0.0)
-        self.pool.capacity = self.capacity
+        self.router = ReplicaRouter(self._call, 0.0)
+        self.router.capacity = self.capacity
         self._settings = settings
         self._weights = weights
         agents.measure_device = self._measure
@@ -92,7 +98,7 @@ class PipelineKeeper(Keeper):
         return Capacity(sum(lengths), max(lengths, default=1))
 
     def report_health(self) -> None:
-        self.pool.frozen = {
+        self.router.frozen = {
             name
             for name, (_, pipeline) in self._running.items()
             if any(stage.is_frozen for stage in pipeline.stages)
@@ -108,7 +114,7 @@ class PipelineKeeper(Keeper):
     def _stop_routing_to_lost(self) -> None:
         for plan, pipeline in self._running.values():
             if pipeline.lost:
-                self.pool.leave(plan.name)
+                self.router.leave(plan.name)
 
     async def _measure(self, stage: RemoteAgent) -> None:
         outline = self._settings.outline
@@ -189,13 +195,13 @@ class PipelineKeeper(Keeper):
         )
         loaded = Stages(stages, self.agents.routes)
         model = await self._with_batching(weights, loaded)
-        on_hang = partial(self.pool.set_hung, plan.name)
+        on_hang = partial(self.router.set_hung, plan.name)
         pipeline = Pipeline(model, loaded, self._settings.limits, on_hang)
         if pipeline.lost:
             return
         self._running[plan.name] = plan, pipeline
-        self.pool.max_wait_s = RESTART_S
-        self.pool.join(plan.name)
+        self.router.max_wait_s = RESTART_S
+        self.router.join(plan.name)
         if not versions:
             self.on_change(plan.name, "ready", plan.describe())
 
@@ -222,7 +228,7 @@ class PipelineKeeper(Keeper):
     async def _finish(self, is_over: Callable[[PipelinePlan], bool]) -> None:
         for plan, pipeline in list(self._running.values()):
             if is_over(plan):
-                self.pool.leave(plan.name)
+                self.router.leave(plan.name)
                 await pipeline.finish()
                 del self._running[plan.name]
 
@@ -242,27 +248,27 @@ async def load_stage(stage: RemoteAgent, outline: Outline, cuts: Sequence[str], 
 
 @dataclass(frozen=True)
 class StageService:
-    """Opens a pool of pipelines. `on_first` gets the model's name and version."""
+    """Opens a router of pipelines. `on_first` gets the model's name and version."""
 
-    agents: PoolSettings
+    agents: WorkerSettings
     settings: StageSettings
     newer: NewerModels[MappedWeights]
     on_first: Callable[[str, str], object]
     on_change: OnChange
 
     @asynccontextmanager
-    async def open(self) -> AsyncIterator[ReplicaPool]:
-        """Yield a pool that is ready or waits for machines, or raise `JobError` if it fails."""
+    async def open(self) -> AsyncIterator[ReplicaRouter]:
+        """Yield a router that is ready or waits for machines, or raise `JobError`."""
         weights = self.newer.open_newest()
         soon = asyncio.get_running_loop().call_soon_threadsafe
         quiet = replace(self.agents, on_listen=lambda *_: None)  # until the server has started
-        async with open_pool(quiet, only_losses(self.on_change)) as pool:
-            keeper = PipelineKeeper(pool, self.settings, weights, self.on_change)
+        async with open_workers(quiet, only_losses(self.on_change)) as workers:
+            keeper = PipelineKeeper(workers, self.settings, weights, self.on_change)
             if not quiet.local_names:
-                keeper.pool.max_wait_s = max(self.settings.limits.max_wait_s, MIN_WAIT_S)
+                keeper.router.max_wait_s = max(self.settings.limits.max_wait_s, MIN_WAIT_S)
             async with keeper.running() as keeping:
                 self.on_first(self.settings.outline.model.name, weights.version)
-                self.agents.on_listen(pool.endpoint, self.agents.keys.join_key)
+                self.agents.on_listen(workers.endpoint, self.agents.keys.join_key)
                 keeping.add_done_callback(lambda task: task.cancelled() or task.result())  # logs
                 with self.newer.replacing(weights, lambda new: soon(keeper.use, new)):
-                    yield keeper.pool
+                    yield keeper.router

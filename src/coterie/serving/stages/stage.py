@@ -11,6 +11,9 @@ from pathlib import Path
 import torch
 from torch import Tensor, fx, nn
 
+from coterie.cluster.workers.transfer import receive_temporarily
+from coterie.cluster.workers.wire import Message
+from coterie.cluster.workers.worker import StageContext, command
 from coterie.config.job import parse_job
 from coterie.machine.compute.device_failure import checking_ids
 from coterie.machine.compute.torch_device import device_id, device_time_s, free_bytes
@@ -29,9 +32,6 @@ from coterie.serving.stages.outline import (
     named_tensors,
     pass_sample,
 )
-from coterie.stages.transfer import receive_temporarily
-from coterie.stages.wire import Message
-from coterie.stages.worker import StageContext, command
 
 MEASURE_S = 0.5  # for all layers together, which spans several periods of a CPU quota
 

@@ -24,11 +24,11 @@ from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel as DDP
 
+from coterie.cluster.transport.data.address_store import AddressStoreServer
 from coterie.errors import JobError
 from coterie.scripts.ranks.backend.group import CoterieGroup
 from coterie.scripts.ranks.backend.install import install_backend
 from coterie.scripts.ranks.contract import RankNetwork
-from coterie.transport.data.address_store import AddressStoreServer
 
 HOSTS = ("127.0.0.1", "127.0.0.1", "127.0.0.2")
 SIZE = len(HOSTS)

@@ -11,11 +11,11 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp
 
+from coterie.cluster.transport.data.peer_channel import PeerChannel
+from coterie.cluster.transport.data.peer_links import PeerLinks
 from coterie.scripts.ranks.backend import staging
 from coterie.scripts.ranks.backend.group import CoterieGroup
 from coterie.scripts.ranks.backend.session import Session
-from coterie.transport.data.peer_channel import PeerChannel
-from coterie.transport.data.peer_links import PeerLinks
 
 SOON, PATIENT = timedelta(milliseconds=20), timedelta(minutes=1)
 

@@ -47,7 +47,8 @@ class ServeSession:
     ) -> None:
         """Log and print the server's address and the token that clients need."""
         if self.endpoint.sock.fileno() >= 0:  # It is closed if Ray Serve has taken over the port.
-            self.endpoint.sock.listen()  # A pool reports before it accepts, so clients queue.
+            # Replicas report before the server accepts, so clients have to queue.
+            self.endpoint.sock.listen()
         url = self.endpoint.url
         path = path or f"/v2/models/{name}/infer"
         token = self.access.token
@@ -87,7 +88,7 @@ class ServeSession:
 
     def tell_plan(self, plan: SplitPlan) -> None:
         """Log and print how a language model has been split."""
-        from coterie.planner.split.reasons import describe_layout
+        from coterie.split.planning.reasons import describe_layout
 
         split = {key: value for key, value in asdict(plan).items() if key != "reasons"}
         number = next(self._plan_numbers)

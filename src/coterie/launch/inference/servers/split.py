@@ -10,7 +10,7 @@ from coterie.launch.inference.on_agents import SplitModel
 from coterie.launch.inference.servers.session import ServeSession
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.server import Server
-from coterie.serving.replicas.pool import MIN_WAIT_S
+from coterie.serving.replicas.router import MIN_WAIT_S
 
 if TYPE_CHECKING:
     from coterie.serving.loading.source import Source

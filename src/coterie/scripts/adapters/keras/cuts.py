@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coterie.agents.profiling.tensors import tensors_in
 from coterie.debug_log import log_fallback
+from coterie.rounds.agents.profiling.tensors import tensors_in
 from coterie.scripts.user_loop.steps.micro_batches import NUM_FILLER
 from coterie.tasks.keras import keep_mask, keras_layers
 

@@ -20,7 +20,7 @@ from coterie.scripts.adapters.keras.steps import overrides
 from coterie.scripts.adapters.launcher import has_imported_framework
 from coterie.scripts.adapters.patching import AdaptedScript, Library
 from coterie.scripts.adapters.unsupported import script_place
-from coterie.scripts.write_watcher import writing
+from coterie.scripts.files.write_watcher import writing
 
 Original = Callable[..., Any]
 LIBRARY = Library("keras", (3, 14))

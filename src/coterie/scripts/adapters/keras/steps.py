@@ -19,8 +19,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from coterie.agents.profiling.tensors import tensors_in
 from coterie.errors import JobError
+from coterie.rounds.agents.profiling.tensors import tensors_in
 from coterie.scripts.adapters.keras.cuts import (
     Cut,
     find_obstacle,

@@ -11,6 +11,9 @@ from datetime import timedelta
 from typing import Any
 from urllib.parse import parse_qsl, urlparse
 
+from coterie.cluster.transport.data.address_store import AddressStore
+from coterie.cluster.transport.data.nccl import c10d, interface_of
+from coterie.cluster.transport.data.peer_links import PeerLinks
 from coterie.errors import JobError
 from coterie.machine.dependencies import torch_internals
 from coterie.machine.dependencies.signatures import signature_of
@@ -21,9 +24,6 @@ from coterie.scripts.ranks.backend.group import CoterieGroup
 from coterie.scripts.ranks.backend.session import Session
 from coterie.scripts.ranks.backend.work import run_callbacks_in_order
 from coterie.scripts.ranks.contract import RankNetwork
-from coterie.transport.data.address_store import AddressStore
-from coterie.transport.data.nccl import c10d, interface_of
-from coterie.transport.data.peer_links import PeerLinks
 
 LOOPBACK = "127.0.0.1"
 SILENCE_S = 60.0  # All ranks restart when one is lost, so waiting out an outage is cheaper.

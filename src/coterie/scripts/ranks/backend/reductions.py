@@ -7,8 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coterie.transport.data.peer_collectives import Collectives
-from coterie.transport.data.peer_tensors import Combine
+from coterie.cluster.transport.data.peer_collectives import Collectives
+from coterie.cluster.transport.data.peer_tensors import Combine
 
 COMBINE: dict[str, Combine] = {
     "SUM": Tensor.add_,

@@ -15,13 +15,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from coterie.cluster.transport.data.peer_channel import PeerChannel
+from coterie.cluster.transport.data.peer_collectives import Collectives, MismatchError
+from coterie.cluster.transport.data.peer_group import PeerGroup
+from coterie.cluster.transport.data.peer_links import PeerLinks
+from coterie.cluster.transport.data.peer_mailbox import Mailbox
 from coterie.scripts.ranks.backend.staging import Staging
 from coterie.scripts.ranks.backend.work import CoterieWork
-from coterie.transport.data.peer_channel import PeerChannel
-from coterie.transport.data.peer_collectives import Collectives, MismatchError
-from coterie.transport.data.peer_group import PeerGroup
-from coterie.transport.data.peer_links import PeerLinks
-from coterie.transport.data.peer_mailbox import Mailbox
 
 REMEDIES = {
     MismatchError: "Make all ranks call matching operations in the same order.",

@@ -21,8 +21,8 @@ from torch.distributed import distributed_c10d
 
 from coterie.machine.dependencies.patching import patched
 from coterie.machine.dependencies.signatures import signature_of
+from coterie.scripts.files.write_watcher import WriteWatcher
 from coterie.scripts.ranks.backend.group import CoterieGroup
-from coterie.scripts.write_watcher import WriteWatcher
 
 BARRIERS = ("barrier", "monitored_barrier")
 OBJECT_COLLECTIVES = (

@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections import Counter, deque
 from dataclasses import replace
 
+from coterie.cluster.transport.fetch.shared_folder import CODE_NAME, is_hidden
 from coterie.runs.folder.written_files import (
     FILE_TIME_ERROR_NS,
     Record,
@@ -21,7 +22,6 @@ from coterie.runs.folder.written_files import (
     stamp_of,
     timestamp_ns,
 )
-from coterie.transport.fetch.shared_folder import CODE_NAME, is_hidden
 
 MAX_TARGETS = 100
 MAX_STEP_TIMES = 10_000

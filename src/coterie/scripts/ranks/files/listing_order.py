@@ -10,9 +10,9 @@ from contextlib import ExitStack
 from operator import attrgetter
 from typing import Any
 
-from coterie.scripts.file_layer import Calls, Policy, intercept
+from coterie.scripts.files.file_layer import Calls, Policy, intercept
+from coterie.scripts.files.write_watcher import is_unwatched
 from coterie.scripts.ranks.restore.earlier_files import DirectoryEntries
-from coterie.scripts.write_watcher import is_unwatched
 
 
 def sort_listings() -> ExitStack:

@@ -9,6 +9,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from coterie.cluster.transport.fetch.held_reads import (
+    SUPPLIER_FILE,
+    HeldReads,
+    Supplier,
+    announce_listing,
+)
 from coterie.machine.files.written_paths import (
     OBSERVE_VARIABLE,
     Use,
@@ -17,14 +23,8 @@ from coterie.machine.files.written_paths import (
     report_writes,
 )
 from coterie.runs.folder.written_files import REPORTING_FILE, WORKSPACE_VARIABLE, WrittenFiles
-from coterie.scripts.file_layer import Policy, absolute_path, intercept
-from coterie.scripts.write_watcher import unwatched
-from coterie.transport.fetch.held_reads import (
-    SUPPLIER_FILE,
-    HeldReads,
-    Supplier,
-    announce_listing,
-)
+from coterie.scripts.files.file_layer import Policy, absolute_path, intercept
+from coterie.scripts.files.write_watcher import unwatched
 
 FILTER_REMEDY = f"Join this machine with {OBSERVE_VARIABLE}=off"
 INTERRUPTED = (

@@ -13,15 +13,15 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from coterie.errors import CoterieError, quoted
-from coterie.scripts.write_watcher import unwatched
-from coterie.transport.fetch.endpoint import ProviderUnavailable
-from coterie.transport.fetch.file_requests import (
+from coterie.cluster.transport.fetch.endpoint import ProviderUnavailable
+from coterie.cluster.transport.fetch.file_requests import (
     DONE,
     LOOPBACK,
     MAX_LINE_BYTES,
     REQUEST_TIMEOUT_S,
 )
+from coterie.errors import CoterieError, quoted
+from coterie.scripts.files.write_watcher import unwatched
 
 MAX_ABSENCE_S = 120.0  # of the run, whose coordinator may be restarting
 RETRY_S = 1.0

@@ -11,12 +11,12 @@ from typing import Any
 
 import psutil
 
-from coterie.agents.runtime.script_sigterm import script_sigterm
+from coterie.cluster.transport.control.rank_messages import HANDLER_S
+from coterie.rounds.agents.runtime.script_sigterm import script_sigterm
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.files.barriers import transferring
 from coterie.scripts.ranks.restore.observe import Training
 from coterie.tracebacks import frames_of_thread, where_thread_stands
-from coterie.transport.control.rank_messages import HANDLER_S
 
 TICK_S = 0.25
 IDLE_S = 2.0  # without a step, after which the place of the script is reported
@@ -27,7 +27,7 @@ _WAITING_MODULES = (
     *("coterie.scripts.ranks.backend", "coterie.scripts.ranks.restore.peers"),
     "coterie.scripts.ranks.strategy",
 )
-_LOCK_MODULES = ("threading", "concurrent.", "coterie.transport")
+_LOCK_MODULES = ("threading", "concurrent.", "coterie.cluster.transport")
 
 
 class Attendant:

@@ -17,10 +17,10 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 from typing import Any
 
-from coterie.scripts.file_layer import Calls, Policy, absolute_path, intercept
+from coterie.scripts.files.file_layer import Calls, Policy, absolute_path, intercept
+from coterie.scripts.files.write_watcher import current_watcher, is_unwatched, unwatched
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.kept_files import KeptFiles
-from coterie.scripts.write_watcher import current_watcher, is_unwatched, unwatched
 
 MAX_READS = 1000  # Only the newest files are remembered, because a dataset may have millions.
 CODE_SUFFIXES = (".py", ".pyc", ".so", ".pyd", ".dll", ".dylib")

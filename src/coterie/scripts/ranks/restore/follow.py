@@ -17,12 +17,14 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from coterie.agents.runtime.preemption import exit_without_unwinding
-from coterie.agents.runtime.script_sigterm import script_sigterm
+from coterie.cluster.transport.control.rank_messages import SUSPENDED
 from coterie.errors import CheckpointError
 from coterie.machine.dependencies.torch_internals import has_used_join
 from coterie.machine.files.open_files import flush_open_files
+from coterie.rounds.agents.runtime.preemption import exit_without_unwinding
+from coterie.rounds.agents.runtime.script_sigterm import script_sigterm
 from coterie.runs.limits import INTERRUPTED, PROGRESS_INTERVAL_S, Limits
+from coterie.scripts.files.write_watcher import current_watcher
 from coterie.scripts.interruption import Interruption
 from coterie.scripts.ranks.contract import RankLink, RankProgress, SnapshotSettings
 from coterie.scripts.ranks.restore.attendant import MEETING_S, Attendant
@@ -65,11 +67,9 @@ from coterie.scripts.ranks.restore.snapshots import (
 from coterie.scripts.ranks.restore.unrestored import UnrestoredUse
 from coterie.scripts.ranks.strategy.attach import StrategyHooks
 from coterie.scripts.user_loop.output.program_changes import protect_from_programs
-from coterie.scripts.write_watcher import current_watcher
 from coterie.sync.real_ranks import is_plain
 from coterie.training.optimizer_settings import check_scheduled_rates, scheduled_rates
 from coterie.training.serialization import check_weights
-from coterie.transport.control.rank_messages import SUSPENDED
 
 MAX_STEPS_LATE = 10  # A loop that takes no batch for this long is stopped without a meeting.
 HANDLER = "handler"  # the outcome of a meeting at which all ranks save, and then receive SIGTERM

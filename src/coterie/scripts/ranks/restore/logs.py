@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from coterie.scripts.files.write_watcher import current_watcher
 from coterie.scripts.ranks.kept_files import KeptFiles
-from coterie.scripts.write_watcher import current_watcher
 
 TAIL_BYTES = 4096  # by which a log is recognised
 LINES = "lines"  # replaces the digest of a table, whose size is its number of lines

@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader
 
 from coterie.machine.dependencies.patching import patched
 from coterie.machine.dependencies.torch_internals import never_compiled, uncompiled
-from coterie.scripts.file_layer import Calls, Policy, intercept
+from coterie.scripts.files.file_layer import Calls, Policy, intercept
 from coterie.scripts.ranks.restore.capture import digest_of, is_dense
 from coterie.scripts.ranks.restore.loops import count_generators
 from coterie.scripts.ranks.restore.position import LoaderPass, Position, noting_indices

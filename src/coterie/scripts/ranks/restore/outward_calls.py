@@ -10,9 +10,9 @@ from typing import Any
 
 from coterie.machine.dependencies.import_hooks import after_import
 from coterie.machine.dependencies.patching import patched
-from coterie.scripts.file_layer import Calls, Handler, Policy, intercept
+from coterie.scripts.files.file_layer import Calls, Handler, Policy, intercept
+from coterie.scripts.files.write_watcher import is_unwatched
 from coterie.scripts.ranks.restore.quiet import is_called_by_script
-from coterie.scripts.write_watcher import is_unwatched
 
 _WRITER_CALLS = ("add_scalar", "add_scalars", "add_histogram", "add_image")
 # These trackers send from other threads, so their calls are the last chance to drop a value.

@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from coterie.scripts.file_layer import Calls, Policy, absolute_path, intercept
+from coterie.scripts.files.file_layer import Calls, Policy, absolute_path, intercept
+from coterie.scripts.files.write_watcher import is_unwatched
 from coterie.scripts.user_loop.state.script_variables import is_own_frame
-from coterie.scripts.write_watcher import is_unwatched
 
 _PASSED_ON_BY = ("coterie", "subprocess")
 _remove = os.remove

@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from coterie.agents.runtime.script_sigterm import script_sigterm
+from coterie.rounds.agents.runtime.script_sigterm import script_sigterm
 from coterie.runs.folder.written_files import timestamp_ns
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.capture import State

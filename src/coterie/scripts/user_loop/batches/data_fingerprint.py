@@ -13,13 +13,13 @@ import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, Subset
 
-from coterie.tasks.datasets.passes import Streamed, seeded_rng
-from coterie.tasks.datasets.samples import MapStyle
-from coterie.transport.control.data_fingerprint import (
+from coterie.cluster.transport.control.data_fingerprint import (
     MAX_FIELDS,
     NUM_PROBED_SAMPLES,
     DataFingerprint,
 )
+from coterie.tasks.datasets.passes import Streamed, seeded_rng
+from coterie.tasks.datasets.samples import MapStyle
 
 
 def take_fingerprint(samples: MapStyle) -> DataFingerprint:

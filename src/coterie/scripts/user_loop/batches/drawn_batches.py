@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
-from coterie.agents.profiling.tensors import tensors_in
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_internals import tree_map
+from coterie.rounds.agents.profiling.tensors import tensors_in
 from coterie.tasks.datasets.passes import seeded_rng
 
 NUM_BATCHES = 10**9

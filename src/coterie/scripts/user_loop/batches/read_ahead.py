@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coterie.agents.profiling.tensors import tensors_in
 from coterie.machine.dependencies.torch_internals import saved_by
+from coterie.rounds.agents.profiling.tensors import tensors_in
 from coterie.scripts.user_loop.losses.autograd_graph import operands, walk
 
 SAVED_INPUTS = ("input", "indices", "mat1", "self", "target")

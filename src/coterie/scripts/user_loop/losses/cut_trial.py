@@ -14,9 +14,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from coterie.agents.profiling.tensors import tensors_in
 from coterie.debug_log import log_fallback
 from coterie.errors import JobError
+from coterie.rounds.agents.profiling.tensors import tensors_in
 from coterie.scripts.user_loop.losses.autograd_graph import StandardLoss
 from coterie.scripts.user_loop.losses.model_calls import BatchTensor, ModelCall, leaving_no_trace
 from coterie.tasks.datasets.passes import seeded_rng

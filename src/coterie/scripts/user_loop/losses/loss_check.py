@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
+from coterie.cluster.transport.control.messages import BatchDivision
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_internals import (
     BatchNorm,
@@ -40,7 +41,6 @@ from coterie.scripts.user_loop.steps.gradient_edits import GradientWatch
 from coterie.scripts.user_loop.steps.gradient_reads import ReadWatch
 from coterie.scripts.user_loop.steps.step_collectives import Peers
 from coterie.tasks.loss_weights import script_weight
-from coterie.transport.control.messages import BatchDivision
 
 NUM_TRIAL_STEPS = 5
 NOT_STANDARD = "the loss is not exactly one standard PyTorch loss"

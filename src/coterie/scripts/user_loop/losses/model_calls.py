@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from coterie.agents.profiling.tensors import tensors_in
 from coterie.errors import JobError
 from coterie.machine.compute.torch_device import fork_random_state
 from coterie.machine.dependencies.torch_internals import (
@@ -23,6 +22,7 @@ from coterie.machine.dependencies.torch_internals import (
     uncompiled,
     write_count,
 )
+from coterie.rounds.agents.profiling.tensors import tensors_in
 from coterie.scripts.user_loop.losses.autograd_graph import Node
 from coterie.scripts.user_loop.losses.outer_values import OuterValues
 from coterie.scripts.user_loop.steps.gradient_edits import checksum

@@ -16,14 +16,14 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from coterie.cluster.transport.fetch.files import extends
+from coterie.cluster.transport.fetch.shared_folder import name_files
 from coterie.errors import TrainingError
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.folder.written_files import WrittenFiles, folder_of, stamp_of
-from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
+from coterie.scripts.files.file_layer import Calls, Handler, Policy, absolute_path, intercept
+from coterie.scripts.files.write_watcher import is_unwatched, unwatched
 from coterie.scripts.ranks.restore.quiet import is_called_by_script
-from coterie.scripts.write_watcher import is_unwatched, unwatched
-from coterie.transport.fetch.files import extends
-from coterie.transport.fetch.shared_folder import name_files
 
 MAX_FOLDER_ENTRIES = 1_000
 MAX_COPIED_BYTES = 1 << 30  # of files without a record, which may be data

@@ -14,7 +14,8 @@ from typing import Any
 
 from coterie.machine.files.open_files import flush_open_files
 from coterie.runs.folder.written_files import new_record
-from coterie.scripts.file_layer import Calls, Policy, intercept
+from coterie.scripts.files.file_layer import Calls, Policy, intercept
+from coterie.scripts.files.write_watcher import WriteWatcher, is_unwatched, unwatched
 from coterie.scripts.ranks.restore.logs import rewind_logs
 from coterie.scripts.ranks.restore.quiet import QuietScript
 from coterie.scripts.user_loop.output.restarted_files import (
@@ -24,7 +25,6 @@ from coterie.scripts.user_loop.output.restarted_files import (
     own_names,
     set_aside,
 )
-from coterie.scripts.write_watcher import WriteWatcher, is_unwatched, unwatched
 
 
 class ReplayedFiles:

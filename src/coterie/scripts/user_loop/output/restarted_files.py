@@ -14,10 +14,10 @@ from typing import Any
 from coterie.errors import JobError
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.folder.written_files import FIRST_STATE_FILE, WrittenFiles, timestamp_ns
+from coterie.scripts.files.write_watcher import WriteWatcher, unwatched
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, KeptFiles
 from coterie.scripts.ranks.restore.logs import log_ends, rewind_logs
 from coterie.scripts.user_loop.output.training_files import TrainingFiles
-from coterie.scripts.write_watcher import WriteWatcher, unwatched
 
 EMPTY_END = [0, hashlib.sha256().hexdigest()[:16]]
 OTHER_START_ERROR = (

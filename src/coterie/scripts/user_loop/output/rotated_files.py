@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie.runs.folder.written_files import ROTATED_FOLDER, WrittenFiles, new_record, stamp_of
+from coterie.scripts.files.write_watcher import unwatched
 from coterie.scripts.ranks.kept_files import KeptFiles
-from coterie.scripts.write_watcher import unwatched
 
 
 class RotatedFiles:

@@ -23,8 +23,13 @@ import psutil
 
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.folder.written_files import UNWATCHED
-from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
-from coterie.scripts.write_watcher import CACHE_FOLDERS, current_watcher, is_unwatched, unwatched
+from coterie.scripts.files.file_layer import Calls, Handler, Policy, absolute_path, intercept
+from coterie.scripts.files.write_watcher import (
+    CACHE_FOLDERS,
+    current_watcher,
+    is_unwatched,
+    unwatched,
+)
 
 
 class ScriptStatus(Enum):

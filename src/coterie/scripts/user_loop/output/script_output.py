@@ -7,9 +7,9 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 
+from coterie.cluster.transport.control.messages import ScriptOutput
 from coterie.machine.console.output_capture import NATIVE, capture_output
 from coterie.scripts.user_loop.output.terminal_lines import TerminalLines
-from coterie.transport.control.messages import ScriptOutput
 
 REDRAW_INTERVAL_S = 2.0
 CHUNK_BYTES = 1 << 16

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Any, cast
 
 from coterie.runs.folder.written_files import FIRST_STATE_FILE, WrittenFiles, timestamp_ns
-from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
+from coterie.scripts.files.file_layer import Calls, Handler, Policy, absolute_path, intercept
+from coterie.scripts.files.write_watcher import is_unwatched, unwatched
 from coterie.scripts.ranks.kept_files import KeptFiles
 from coterie.scripts.ranks.restore.earlier_files import DirectoryEntries
-from coterie.scripts.write_watcher import is_unwatched, unwatched
 
 HIDDEN_ADVICE = (
     "Coterie hides {name} from the set-up, because the run has written it and continues from its "

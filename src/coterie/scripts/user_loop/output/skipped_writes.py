@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from coterie.transport.control.messages import RestartNeeded
+from coterie.cluster.transport.control.messages import RestartNeeded
 
 MISSED_REASON = "The main process on {agent} was lost after step {step:,}, where it may have saved."
 

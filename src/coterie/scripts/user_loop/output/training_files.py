@@ -19,12 +19,12 @@ from coterie.runs.folder.written_files import (
     stamp_of,
     with_folders,
 )
-from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
+from coterie.scripts.files.file_layer import Calls, Handler, Policy, absolute_path, intercept
+from coterie.scripts.files.write_watcher import MAX_FILES, WriteWatcher, is_unwatched, unwatched
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, KeptFiles, release_from_set_ups
 from coterie.scripts.ranks.restore.earlier_files import CACHE_FOLDERS, CODE_SUFFIXES, SYSTEM_FOLDERS
 from coterie.scripts.user_loop.output.rotated_files import RotatedFiles
 from coterie.scripts.user_loop.output.set_up_view import SetUpView
-from coterie.scripts.write_watcher import MAX_FILES, WriteWatcher, is_unwatched, unwatched
 
 
 class TrainingFiles:

@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from coterie.cluster.transport.control.messages import RestartNeeded, WireMessage
 from coterie.errors import CoterieError, JobError
 from coterie.migrations.checkpoints import migrate_script_loop
 from coterie.scripts.ranks.restore.loops import holds_results
@@ -25,7 +26,6 @@ from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariable
 from coterie.scripts.user_loop.steps.open_step import restore_buffers
 from coterie.training.serialization import copy_to_cpu
 from coterie.training.user_loop import LoopEnded, StepSkipped
-from coterie.transport.control.messages import RestartNeeded, WireMessage
 
 # The positions at which a script waits. A repeated step is one that a failure has interrupted.
 IN_STEP = "step"

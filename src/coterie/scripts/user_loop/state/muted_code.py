@@ -8,10 +8,10 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from coterie.scripts.files.write_watcher import is_unwatched
 from coterie.scripts.ranks.restore.quiet import QuietScript
 from coterie.scripts.user_loop.state.control_flow import Loop, loops_around
 from coterie.scripts.user_loop.state.script_variables import ScriptVariables
-from coterie.scripts.write_watcher import is_unwatched
 
 
 class Mute:

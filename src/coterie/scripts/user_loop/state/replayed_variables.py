@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from coterie.cluster.transport.control.sample_key import SampleKey
 from coterie.errors import CheckpointError
 from coterie.machine.dependencies.torch_internals import tree_leaves
 from coterie.scripts.ranks.restore.assign import MISSING
@@ -34,7 +35,6 @@ from coterie.scripts.user_loop.state.recent_values import RecentValues
 from coterie.scripts.user_loop.state.script_capture import ScriptAssignment, ScriptCapture
 from coterie.scripts.user_loop.state.script_variables import ScriptVariables, Variable
 from coterie.training.serialization import pack_state, unpack_state
-from coterie.transport.control.sample_key import SampleKey
 
 FRAMEWORK = ""  # the scope of the variables that a framework keeps
 REGISTERED = "<registered>"

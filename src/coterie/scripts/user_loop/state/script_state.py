@@ -14,8 +14,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from coterie.agents.runtime.raised_error import AgentFailed
+from coterie.cluster.transport.control.messages import (
+    ChangedVariables,
+    DataWarning,
+    RestartNeeded,
+    WireMessage,
+)
 from coterie.errors import CheckpointError, JobError
+from coterie.rounds.agents.runtime.raised_error import AgentFailed
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.restarted_files import set_aside_replayed
 from coterie.scripts.user_loop.output.training_files import TrainingFiles
@@ -28,12 +34,6 @@ from coterie.scripts.user_loop.state.script_capture import ScriptCapture
 from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariables
 from coterie.scripts.user_loop.weight_watch import ignoring_reads
 from coterie.training.serialization import copy_to_cpu
-from coterie.transport.control.messages import (
-    ChangedVariables,
-    DataWarning,
-    RestartNeeded,
-    WireMessage,
-)
 
 LOST_ERROR = (
     "The script cannot continue after a failure or a resume, because Coterie cannot restore "

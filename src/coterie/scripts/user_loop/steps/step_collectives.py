@@ -12,9 +12,9 @@ from typing import Any, cast
 
 from torch import Tensor
 
-from coterie.agents.group.member import GroupMember
-from coterie.agents.runtime import effects
 from coterie.errors import Aborted
+from coterie.rounds.agents.group.member import GroupMember
+from coterie.rounds.agents.runtime import effects
 
 TRAINING, EVALUATION = range(2)  # the topics of messages
 

@@ -1,0 +1,1 @@
+"""Provides code, pretrained models and copies of the run to other machines."""

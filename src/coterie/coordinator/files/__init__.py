@@ -1,1 +1,0 @@
-"""Provides pretrained models and copies of the run to other machines."""

@@ -1,0 +1,1 @@
+"""Trains separate tasks on several agents, which exchange knowledge instead of weights."""
