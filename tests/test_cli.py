@@ -150,17 +150,8 @@ def test_commands_and_their_options_are_frozen() -> None:
     assert shown == {
         "init": ["paths", "--task", *DATA, "--kind", "--set", "--schema", "--json"],
         "evaluate": [
-            *(
-                "run",
-                "files",
-                *MODEL,
-                *BATCH,
-                "--label",
-                "--episodes",
-                "--render",
-                "--seed",
-                "--task",
-            ),
+            *("run", "files", *MODEL, *BATCH),
+            *("--label", "--task", "--episodes", "--render", "--seed"),
             *("--reward", "--tool", *MAX_NEW_TOKENS, "--loss", "--columns", "--ignore", "--out"),
             *("--runs", "--json"),
         ],
@@ -228,11 +219,11 @@ def test_commands_and_their_options_are_frozen() -> None:
         "serve": [
             *("source", *MODEL, "--agents", "--memory", "--stages", "--bits"),
             *("--speculation", "--draft", "--context"),
-            *("--port", "--grpc-port", "--host", "--name", "--token-file", "--allow-origin"),
-            *("--tls-cert", "--tls-key", "--max-batch", "--max-body-mb", "--max-wait-s"),
-            "--replicas",
+            *("--name", "--max-batch", "--max-body-mb", "--max-wait-s", "--replicas", "--runs"),
+            *("--port", "--grpc-port", "--host", "--token-file", "--allow-origin"),
+            *("--tls-cert", "--tls-key"),
             *("--invite", "--listen", "--keys", "--ship", "--engine", "--ray-address", "--wait"),
-            *("--dashboard", "--runs", "--json"),
+            *("--dashboard", "--json"),
         ],
         "plan": [
             "paths",
