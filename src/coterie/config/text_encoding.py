@@ -59,8 +59,8 @@ MAX_SHOWN_CANDIDATES = 4
 CONTEXT_BYTES = 30
 SAVE_AS_UTF8 = "Save the file as UTF-8."
 NAME_ENCODING = (
-    "Name its encoding with --encoding, or with the key `encoding` beside `train`, or save the "
-    "file as UTF-8."
+    "Name its encoding with --encoding, or save the file as UTF-8. A job file names the encoding "
+    "of its training data with the key `encoding`."
 )
 _BOMS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _SEPARATORS = re.compile(rb'[,;\t"]+')  # No character of several bytes contains one of these.

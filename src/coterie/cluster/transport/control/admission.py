@@ -40,7 +40,7 @@ class Admission:
     >>> admission.refusal(b"bob", b"own", now_s=101.0)
     ''
     >>> admission.refusal(b"bob", b"guest", now_s=190.0)
-    'The temporary key expired 1.5 minutes ago. Ask the owner of the run for a new one.'
+    'The temporary key expired 1.5 minutes ago. Ask the owner of the run for its join.key.'
     """
 
     join_keys: frozenset[bytes]  # valid for the whole run
@@ -85,7 +85,7 @@ class Admission:
             return ""
         return (
             f"The temporary key expired {(now_s - self.guest_until_s) / 60:.1f} minutes ago. "
-            "Ask the owner of the run for a new one."
+            "Ask the owner of the run for its join.key."
         )
 
     def name_refusal(self, name: str, key: bytes) -> str:
