@@ -315,6 +315,7 @@ class TestMain:
         expected = [word for section, names in sections for word in (section, *names)]
         assert ["".join(each) for each in listed] == [*expected, "Options"]
 
+    @pytest.mark.slow
     def test_help_and_explain_load_no_torch(self, tmp_path: Path) -> None:
         write_run(tmp_path / "runs" / "first", {"kind": "run"})
         program = (
@@ -324,6 +325,7 @@ class TestMain:
         )
         assert self.fresh(tmp_path, "-c", program).stdout == "[0, 0, 0] False\n"
 
+    @pytest.mark.slow
     def test_the_module_is_the_command(self, tmp_path: Path) -> None:
         done = self.fresh(tmp_path, "-m", "coterie.cli", "explain", "no-such-run", "--json")
         assert done.returncode == 2

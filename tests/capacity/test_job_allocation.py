@@ -76,6 +76,7 @@ def test_the_utility_equals_the_best_of_all_assignments() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_higher_priority_gets_a_larger_part() -> None:
     allocation = allocate_machines(HOME, [request("low"), request("high", 5.0)])
     low, high = allocation.jobs
@@ -139,6 +140,7 @@ def test_a_job_without_machines_has_a_reason() -> None:
     assert "One pc less: impossible: no machine would be left." in words
 
 
+@pytest.mark.slow
 def test_a_variant_is_compared_by_the_goodputs_of_the_described_cluster() -> None:
     requests = [request("a", 2.0), request("b")]
     allocation = allocate_machines(HOME, requests)
@@ -192,6 +194,7 @@ def test_thirty_machines_are_assigned_to_three_jobs() -> None:
 ANY = st.sampled_from([1e-300, 1e-6, 0.01, 1.0, 50.0, 1e15])
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(st.data())
 def test_any_cluster_gives_an_allocation_or_a_job_error(data: st.DataObject) -> None:

@@ -227,6 +227,7 @@ def test_mistakes_are_explained(folder, command, error):
     assert error in coterie(command, 2).stderr
 
 
+@pytest.mark.slow
 def test_a_text_that_is_longer_than_the_training_texts_is_read_to_its_end(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     lines = [

@@ -76,6 +76,7 @@ class TestReading:
         with pytest.raises(ValidationError, match="frozen"):
             job_with().batch = 3
 
+    @pytest.mark.slow
     def test_torch_is_not_imported(self) -> None:
         code = "import sys, coterie.config.job; print('torch' in sys.modules)"
         ran = subprocess.run(
@@ -104,6 +105,7 @@ class TestRoundTrip:
         max_leaves=6,
     )
 
+    @pytest.mark.slow
     @settings(max_examples=30, deadline=None)
     @given(kwargs=st.dictionaries(st.text(), values, max_size=4))
     def test_arguments_survive_dumping(

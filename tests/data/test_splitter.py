@@ -53,6 +53,7 @@ def changed(rows, rng):
     return rows | {n: rng.randrange(3) for n in rng.sample([*rows], rng.choice([0, 20]))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [*SPLITS, "chats"])
 def test_no_sequence_of_changes_scores_a_trained_sample(kind):
     num_splits = 0

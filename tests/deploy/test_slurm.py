@@ -141,6 +141,7 @@ def test_shellcheck_finds_nothing(tmp_path):
     subprocess.run(["shellcheck", tmp_path / "train.sbatch"], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("receivers", "state", "is_requeued"),
     [

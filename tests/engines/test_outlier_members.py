@@ -88,6 +88,7 @@ def test_a_member_with_garbage_is_excluded_with_a_reason(
     assert found.is_exact
 
 
+@pytest.mark.slow
 def test_a_member_of_the_wrong_scale_has_less_weight_until_it_recovers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

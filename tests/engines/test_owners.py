@@ -124,6 +124,7 @@ def learned(outcome: SimulationResult) -> dict[str, set[str]]:
 # One owner of all is nothing new
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "names"), [(WALKS, "a"), ("all-reduce", "abc")])
 def test_owning_all_tasks_equals_a_run_without_owners(strategy: str, names: str) -> None:
     place = {name: list(names) for name in NUM}

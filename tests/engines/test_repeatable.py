@@ -109,6 +109,7 @@ def test_without_it_the_results_differ() -> None:
     assert not equal(ends_at(made, QUICK), ends_at(made, SLOW))
 
 
+@pytest.mark.slow
 def test_shares_follow_the_given_speeds() -> None:
     agents = {"speeds": [4, 2, 1]}
     made = job(strategy="local-sgd(2)", agents=agents)
@@ -130,10 +131,12 @@ def test_a_death_in_the_same_round_leads_to_the_same_result(strategy: str, numbe
     assert not equal(first, {n: v for n, v in undisturbed(strategy).items() if n in first})
 
 
+@pytest.mark.slow
 def test_another_seed_is_another_run() -> None:
     assert not equal(undisturbed("all-reduce"), ends_at(job(strategy="all-reduce", seed=1), QUICK))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES[:2])
 def test_a_member_that_computes_for_long_is_kept(strategy: str) -> None:
     """By 80 s in a user's metric or loss, say; only silence counts."""

@@ -71,6 +71,7 @@ def evaluators(result):
     return "".join(name for name, player in players.items() if "snapshot" in vars(player))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("make", "expected"), [(partial(ppo, deterministic=True), 8), (dqn, 15)])
 def test_all_steps_train_or_evaluate_and_one_agent_makes_the_updates(make, expected):
     result = run(make())
@@ -98,6 +99,7 @@ def test_rollouts_and_evaluations_survive_a_loss(make, fault):
     assert result.seconds < 15
 
 
+@pytest.mark.slow
 def test_no_steps_are_collected_while_a_target_is_being_confirmed():
     task = coterie.PPO(partial(Still, 30), num_environments=3, deterministic=True, **FEW_UPDATES)
     result = run(task, until={"return": 30, "epochs": 20})
@@ -133,6 +135,7 @@ def test_another_trainer_goes_on_to_reach_the_target(make, change):
     assert num_updates(result.workers["b"])
 
 
+@pytest.mark.slow
 def test_all_agents_normalise_with_the_same_statistics():
     first, *others = (w.learner.weights() for w in run(ppo(normalise=True)).workers.values())
     assert first["scaled.count"] > 1
@@ -176,6 +179,7 @@ def test_an_interrupted_run_stops_soon_and_resumes(at_s):
     assert resumed.summary["steps"] == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_s", [9.0, 2.1], ids=["last evaluation", "rollout"])
 def test_a_run_ends_although_an_agent_asks_to_leave(at_s):
     engine = simulation(coterie.PPO(partial(Counted, 40), **FEW_UPDATES))

@@ -110,6 +110,7 @@ def test_a_resumed_run_hands_out_the_best_weights_from_before():
     torch.testing.assert_close(given, kept, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_a_resume_with_other_test_data_evaluates_the_best_weights_again():
     shutil.copy("rows.csv", "copy.csv")
     easy, hard = (table_job("a", {"train": "copy.csv", "test": each}) for each in FILES.values())

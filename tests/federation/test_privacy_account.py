@@ -88,6 +88,7 @@ def true_epsilon(precision):
     return low
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "second",
     [

@@ -47,6 +47,7 @@ def federate(runs, privacy, rounds, **options):
     return coterie.federate(small_task(), torch.optim.SGD, 16, until, data_of("abc"), **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [GUEST, RECORD, GUEST | SECURE, RECORD | SECURE])
 def test_but_for_the_noise_it_is_the_plain_mean(no_noise, privacy):
     found = SmallFederation(data=data_of("abc"), privacy=privacy | {"clip": 10}).values_after(3)
@@ -102,6 +103,7 @@ def test_garbage_in_any_phase_neither_spoils_nor_stalls_secure_rounds(phase):
     assert {event["member"] for event in federation.events("offence")} <= {"b"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", ["guest", "record"])
 def test_a_run_stops_at_its_budget_although_a_checkpoint_was_lost(tmp_path, unit):
     folder = federate(tmp_path, FOUR_ROUNDS | {"unit": unit}, 2).folder

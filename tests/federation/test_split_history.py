@@ -48,6 +48,7 @@ def continued(history):
     return SplitHistory(history.record())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [None, PRIVACY])
 @pytest.mark.parametrize("split", ["content", "distinct", "random", None])
 def test_sorting_extending_and_relabelling_move_no_trained_sample(split, privacy):
@@ -77,6 +78,7 @@ def test_a_higher_holdout_scores_no_trained_sample():
         hold_out(ROWS, 0.5, private, None, continued(history))
 
 
+@pytest.mark.slow
 def test_with_record_privacy_no_record_moves_another_in_a_continued_run():
     def held(rows):
         history, private = SplitHistory(), job(privacy=PRIVACY)
@@ -139,6 +141,7 @@ def test_a_real_guest_finds_its_record_under_other_keys(tmp_path, monkeypatch, l
     assert "50 held out" in take_part("unrelated", "other", 0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [True, False])
 def test_simulated_guests_continue_on_changed_data(tmp_path, monkeypatch, is_shared):
     trained, held = set(), set()

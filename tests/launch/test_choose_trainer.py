@@ -65,6 +65,7 @@ def test_runs_of_one_name_are_numbered_and_never_overwritten(
     assert start(given, runs).folder.name == "small-8"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pointed", ["small", "small/checkpoints/step-6"])
 def test_a_resumed_run_uses_the_same_folder(
     given: dict[str, Any], tmp_path: Path, pointed: str

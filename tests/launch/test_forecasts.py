@@ -54,6 +54,7 @@ def future(spec):
         return history.future()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dates", "season"),
     [

@@ -30,6 +30,7 @@ def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_run_predicts_what_it_was_evaluated_on_without_its_data():
     write_images("photos")
     write_images("new", num=2, size=(30, 30))

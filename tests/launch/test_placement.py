@@ -83,6 +83,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_causal", "size", "gpus", "command", "options", "expected"), CASES)
 def test_placement(monkeypatch, tmp_path, is_causal, size, gpus, command, options, expected):
     (tmp_path / "config.json").write_text("{}")

@@ -95,6 +95,7 @@ def test_tastes_are_learned_and_unknown_users_are_average():
     assert "not trained on the a of 2 of 2 rows" in result.stderr
 
 
+@pytest.mark.slow
 def test_a_run_that_read_ids_as_numbers_resumes(monkeypatch):
     with monkeypatch.context() as released:
         released.setattr(table_fitting, "find_ids", lambda *_: ([], []))
@@ -116,6 +117,7 @@ def test_an_unknown_id_is_reported_without_factors_too():
     assert "not trained on" in unfamiliar_values(table, {"b": table.cells("b")}, columns)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("labels", [RATINGS, (RATINGS > 0) * 1])
 def test_a_recommender_ranks_the_items_that_a_user_has_not_rated(labels):
     times = np.datetime64("2024-01-01") + np.arange(3000) % 400

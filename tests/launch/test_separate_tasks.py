@@ -209,6 +209,7 @@ def test_updates_stay_within_the_groups_of_the_job() -> None:
     assert pairs == {("ann", "bob"), ("bob", "ann")}
 
 
+@pytest.mark.slow
 def test_related_tasks_are_found_and_unrelated_ones_left_out() -> None:
     setups = {
         "ann": setup("ann", samples(1, 100)),
@@ -648,6 +649,7 @@ def test_a_classifier_that_ends_before_it_finds_related_tasks_says_so() -> None:
     assert "finished before its related tasks were found" in warning["text"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("until", [{"steps": 40}, {"minutes": 0.1}])
 def test_a_classifier_warns_if_it_trains_through_prototypes_without_updates(until: Any) -> None:
     what = job(("ann", "bob"), until=until, knowledge={"every": 5})

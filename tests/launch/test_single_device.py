@@ -127,6 +127,7 @@ def test_it_is_the_plain_torch_loop_bit_for_bit(
     assert torch.equal(ran.learner.vector(), plain_loop(made, 5, end_epoch))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     (
         "num_steps",

@@ -110,6 +110,7 @@ def desktop(tmp_path, monkeypatch):
             daemon.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_run_keeps_a_desktop_awake_until_it_is_killed(desktop, desk):
     from jeepney import HeaderFields, new_method_return

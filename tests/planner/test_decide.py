@@ -435,6 +435,7 @@ odd_worlds = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(odd_worlds)
 @settings(max_examples=150, deadline=None)
 def test_any_world_gives_a_decision_or_a_job_error(world):

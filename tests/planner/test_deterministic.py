@@ -48,6 +48,7 @@ def test_repeatable_strategies_are_accepted(strategy: str) -> None:
     check_deterministic(parse(strategy))
 
 
+@pytest.mark.slow
 def test_shares_stay_whatever_speeds_are_measured(harness):
     h = harness(deterministic=True, strategy="local-sgd(2)", until={"epochs": 30.0})
     h.sample_s = {"a": 0.0001, "b": 0.001, "c": 1.0}

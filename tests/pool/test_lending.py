@@ -292,6 +292,7 @@ def test_either_the_gpu_or_the_job_is_blamed_for_a_failure(setup, monkeypatch, e
     assert bool(setup.device.held) == (setup.device.last_exit is None) == bool(error)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_pause_needs_neither_the_pool_nor_the_lender(setup, monkeypatch):
     monkeypatch.setattr(lent_agents, "OWNER_DEADLINE_S", 0.1)

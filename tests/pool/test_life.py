@@ -153,6 +153,7 @@ def test_options_after_a_script_are_its_own(queue):
     assert queue.get(1).priority == -1
 
 
+@pytest.mark.slow
 def test_a_job_file_sees_the_outputs_of_an_earlier_job_beside_its_frozen_code(queue):
     Path("data").mkdir()
     Path("labels.json").write_text("old")
@@ -200,6 +201,7 @@ def rejected(queue):
     return queue.get(1)
 
 
+@pytest.mark.slow
 def test_a_rejected_result_is_accepted_once(queue, rejected):
     command("queue accept shop")
     assert queue.get(1).state == "done"
@@ -207,6 +209,7 @@ def test_a_rejected_result_is_accepted_once(queue, rejected):
     assert "no result that waits" in command("queue accept shop", code=2)
 
 
+@pytest.mark.slow
 def test_a_rejected_job_resumes_without_its_first_attempt(rejected):
     command("resume shop")
     state = hosting.home_of(rejected).state

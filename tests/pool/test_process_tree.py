@@ -102,6 +102,7 @@ def start(tmp_path, monkeypatch):
     machine_id.cache_clear()
 
 
+@pytest.mark.slow
 @needs_linux
 @pytest.mark.processes
 @pytest.mark.parametrize(
@@ -126,6 +127,7 @@ def test_a_job_ends_with_its_last_process(start, tmp_path, kind, habit):
     assert (tmp_path / EXIT_FILE).exists() == kind.startswith("command")
 
 
+@pytest.mark.slow
 @needs_linux
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["command", "script"])

@@ -235,6 +235,7 @@ def test_python_submits_commands_and_jobs(project):
         coterie.submit("finetune", "model", "data.jsonl", "--reward", len)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", ["export trained --to onnx", "run shop.py {outside}"])
 def test_a_job_that_must_stay_here_is_refused_for_other_machines(project, tmp_path_factory, words):
     (outside := tmp_path_factory.mktemp("outside") / "data.csv").write_text("1")

@@ -406,6 +406,7 @@ def test_payloads_have_num_bytes(strategy: Strategy, num: int, silent: int | Non
     assert max(measured) == strategy.num_bytes(LAYOUT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "num", "silent"), ids([case for case in CASES if case[2] is not None])
 )

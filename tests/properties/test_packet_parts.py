@@ -28,6 +28,7 @@ CODECS: list[Codec] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS, ids=repr)
 @pytest.mark.parametrize("size", [1, 7, 100, 4096, 5000])
 @pytest.mark.parametrize("num", [2, 3, 5])

@@ -303,6 +303,7 @@ def test_packing_keeps_length_and_stays_finite(pack: Pack) -> None:
         assert opened_N.isfinite().all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pack", CLOSED, ids=repr)
 @pytest.mark.parametrize("num", [0, 1, 4, 5, 1024, 1025, 4097])
 def test_packets_have_num_bytes(pack: Pack, num: int) -> None:

@@ -52,6 +52,7 @@ def test_scripts_are_refused():
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["a", "ab"])
 def test_the_count_survives_a_resume(tmp_path, names):
     tasks = [classifier(name, hits=accuracy) for name in names]

@@ -18,6 +18,7 @@ def events_of(names, strategy="all-reduce"):
     return simulate(given, setup(), world(names)).events
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(3)"])
 def test_the_estimate_for_the_fastest_agent_matches_its_own_run(strategy):
     alone = TimeAccount(events_of("a"))

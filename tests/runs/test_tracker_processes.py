@@ -50,6 +50,7 @@ def test_a_tracker_is_started_again(tmp_path, monkeypatch):
     assert trackers.close() == []
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows delivers no SIGTERM")
 def test_a_tracker_outlives_the_sigterm_that_a_scheduler_sends_to_all_processes(tmp_path, capsys):
     pytest.importorskip("tensorboard")

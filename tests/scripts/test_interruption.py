@@ -80,6 +80,7 @@ def words(folder, text, stop):
     return [line.split()[1] for line in reports(orders)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_steps", "has_asked_for_batch"),
     [(1, False), (2, False), (2, True), (3, False), (6, False)],

@@ -102,6 +102,7 @@ def machines(tmp_path, monkeypatch):
         yield Machines(tmp_path, channel)
 
 
+@pytest.mark.slow
 def test_every_machine_gets_what_the_scripts_wrote_and_nothing_else(machines):
     m = machines
     m.join("pi")
@@ -146,6 +147,7 @@ def test_every_machine_gets_what_the_scripts_wrote_and_nothing_else(machines):
     assert str(m.desk / "secret.txt") not in m.files.paths()
 
 
+@pytest.mark.slow
 def test_later_versions_replace_earlier_ones_after_a_resume(machines):
     m = machines
     m.run("laptop", "write('log.txt', '1')")
@@ -179,6 +181,7 @@ def test_shards_follow_a_folder_that_rank_0_renames_or_deletes_after_a_barrier(m
         assert not (folder / "tmp").exists()
 
 
+@pytest.mark.slow
 def test_only_the_scripts_deletions_delete(machines):
     m = machines
     m.run("laptop", "write('a'); write('b'); write('c', 'kept')")
@@ -191,6 +194,7 @@ def test_only_the_scripts_deletions_delete(machines):
     assert set_aside(m.top) == ["kept"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("writer", "other"), [("laptop", "desk"), ("desk", "laptop")])
 def test_a_half_written_file_never_replaces_a_good_one(machines, writer, other):
     m = machines
@@ -219,6 +223,7 @@ def test_a_half_written_file_never_replaces_a_good_one(machines, writer, other):
         assert contents(m.laptop) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("writer", "other"), [("laptop", "desk"), ("desk", "laptop")])
 def test_received_files_replace_nothing_and_code_is_set_aside(machines, writer, other):
     m, folder = machines, machines.top / other
@@ -245,6 +250,7 @@ def test_received_files_replace_nothing_and_code_is_set_aside(machines, writer, 
     assert contents(folder).keys() == {"config.json", "same.txt", "model.pth"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["finished", "deleted", "moved", "link", "folder"])
 @pytest.mark.parametrize(
     "name", ["../x", "/x", "a/../../x", "a\\x", "", ".git/config", "runs/train/job.yaml"]
@@ -259,6 +265,7 @@ def test_a_peer_cannot_name_other_paths(machines, name, state):
     assert "may not write" in folder.take_notes()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [("desk", "laptop"), ("laptop", "desk")])
 def test_a_conflict_keeps_both_versions_and_waits_until_the_ranks_have_ended(machines, order):
     m = machines
@@ -274,6 +281,7 @@ def test_a_conflict_keeps_both_versions_and_waits_until_the_ranks_have_ended(mac
     assert "mnist" not in m.screen
 
 
+@pytest.mark.slow
 def test_machines_that_share_a_folder_copy_nothing(machines):
     m = machines
     m.join("laptop", m.desk)
@@ -287,6 +295,7 @@ def test_machines_that_share_a_folder_copy_nothing(machines):
     assert not m.screen
 
 
+@pytest.mark.slow
 def test_limits_and_losses_name_the_file_and_the_machine(machines, monkeypatch):
     m = machines
     monkeypatch.setattr(shared_folder, "MAX_FILE_BYTES", 10)
@@ -312,6 +321,7 @@ def test_limits_and_losses_name_the_file_and_the_machine(machines, monkeypatch):
     assert f"shard-1. Only {m.laptop} on its machine" in m.screen
 
 
+@pytest.mark.slow
 def test_a_new_main_process_gets_the_files_and_only_its_own_are_sent(machines):
     m, is_main = machines, threading.Event()
     sync = m.join("laptop", is_main=is_main.is_set)
@@ -327,6 +337,7 @@ def test_a_new_main_process_gets_the_files_and_only_its_own_are_sent(machines):
     assert contents(m.desk) == {"log": "12"}
 
 
+@pytest.mark.slow
 def test_files_are_sent_during_training_and_after_a_restart_of_the_coordinator(
     machines, monkeypatch
 ):
@@ -411,6 +422,7 @@ def test_a_file_that_is_about_to_be_replaced_does_not_count_as_edited(machines):
     assert (contents(m.desk), m.screen) == ({"log.csv": "1 2"}, "")
 
 
+@pytest.mark.slow
 def test_an_agent_in_the_folder_of_the_run_shares_its_records(machines):
     own = machines.join("own", machines.desk)
     assert own.files.folder == machines.files.folder

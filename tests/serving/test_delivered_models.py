@@ -141,6 +141,7 @@ def two_tasks(model):
 
 
 @pytest.mark.smoke
+@pytest.mark.smoke
 def test_table_classification():
     write_rows("age", "price", "city", "day", "answer")
     summary = train(f"{TABLE} --label answer --epochs 12")
@@ -169,6 +170,7 @@ def test_images():
     check_row("photos", best_metrics(summary), Images("held"))
 
 
+@pytest.mark.slow
 def test_a_recommender():
     rng = np.random.default_rng(0)
     users, items = np.divmod(rng.permutation(150 * 150)[:3000], 150)
@@ -181,6 +183,7 @@ def test_a_recommender():
     check_row("rows", printed, Rows("held.csv", "rating"), without=GRAPHS)
 
 
+@pytest.mark.slow
 def test_a_forecast():
     days = np.datetime64("2024-01-01") + np.arange(120)
     sales = 50 + 9 * (np.arange(120) % 7) + np.random.default_rng(0).normal(size=120)
@@ -190,6 +193,7 @@ def test_a_forecast():
     assert command("evaluate rows rows.csv")["rmse"] == pytest.approx(printed, rel=1e-4)
 
 
+@pytest.mark.slow
 def test_a_run_that_starts_from_another():
     write_rows("age", "price", "city", "day", "answer")
     train(f"{TABLE} --label answer --epochs 1")
@@ -197,6 +201,7 @@ def test_a_run_that_starts_from_another():
     check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES), without=GRAPHS)
 
 
+@pytest.mark.slow
 def test_a_federation():
     write_rows("age", "price", "city", "day", "answer")
     command(f"{TABLE} --label answer --dry-run")
@@ -208,6 +213,7 @@ def test_a_federation():
     check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES), without=GRAPHS)
 
 
+@pytest.mark.slow
 def test_a_split_model(monkeypatch):
     use_threads(monkeypatch)
     summary = train_own({**own_task("cats", "Deep"), "blocks": "blocks", "stages": 2}, agents=2)
@@ -243,6 +249,7 @@ def test_a_script():
     assert found["accuracy"] == pytest.approx(printed, rel=1e-5)
 
 
+@pytest.mark.slow
 def test_a_resumed_run():
     write_rows("age", "price", "city", "day", "answer")
     first = train(f"{TABLE} --label answer --epochs 6")
@@ -251,6 +258,7 @@ def test_a_resumed_run():
     check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES), without=GRAPHS)
 
 
+@pytest.mark.slow
 def test_the_python_result():
     import zoo
 
@@ -268,6 +276,7 @@ def test_the_python_result():
     assert last == pytest.approx(result.summary["metrics"]["test_loss"], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_random_constants_outside_the_state_dict():
     summary = train_own(own_task("cats", "RandomFeatures"), seed=7)
     del sys.modules["zoo"]  # Importing it again sets another seed.
@@ -302,6 +311,7 @@ def test_multi_task():
         assert found["test_loss"] == pytest.approx(printed["test_loss"], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_multi_task_with_a_transform_for_each_task():
     tasks = {"cats": own_task("cats", "head"), "dogs": own_task("dogs", "head", scale=50)}
     summary = train_own({"trunk": "zoo:trunk", "tasks": tasks})
@@ -401,6 +411,7 @@ def train_on_sensors(model="linear", **task):
     return train_own(sensors_task(model, **task), until={"epochs": 2})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_recorded", [True, False])
 @pytest.mark.parametrize("key", ["collate", "predict"])
 def test_preprocessing_of_numbers_outside_the_dataset(key, is_recorded):

@@ -64,6 +64,7 @@ def deliver(folder, form, **use):
     return lambda inputs: [o.detach().numpy() for o in program(*map(torch.tensor, inputs.values()))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "actions"),
     [
@@ -110,6 +111,7 @@ def test_a_sampling_policy_is_delivered_as_one(project, form):
         assert earned(Lock(), lambda seen, model=model: model.action([seen]).item()) == 1
 
 
+@pytest.mark.slow
 def test_each_factor_learns_its_best_allowed_action(project):
     mask = [1, 1, 0, 0, 0, 0, 0]
     task = PPO(partial(Panel, length=1, mask=mask), n_epochs=4)

@@ -81,6 +81,7 @@ def start(keys, resume=None):
     return launch(job, Path("runs"), resume, len)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", JOBS)
 def test_a_job_fails_only_while_its_model_differs(kind, monkeypatch):
     use_threads(monkeypatch)

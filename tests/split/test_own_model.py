@@ -48,6 +48,7 @@ def test_stages_train_in_the_precision_of_the_job(precision, tmp_path, monkeypat
     assert split.summary["metrics"] == pytest.approx(whole.summary["metrics"], rel=1e-2)
 
 
+@pytest.mark.slow
 def test_a_batch_can_be_smaller_than_the_number_of_agents(tmp_path, monkeypatch):
     use_threads(monkeypatch)
     keys = {"batch": 1, "until": {"steps": 3}}
@@ -153,6 +154,7 @@ print((max(resident_bytes) - resident_bytes[0]) / model_bytes)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems unload pages later")
 def test_the_whole_model_is_never_in_memory():
     # The heap that earlier tests have left in this process would change the measurement.

@@ -45,6 +45,7 @@ def run(monkeypatch, tmp_path):
     return train_with
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("are_unlike", "factor"), [(True, 1.001), (False, 1 + 2**-22)])
 def test_a_changed_replica_is_found_and_repaired(run, are_unlike, factor):
     result = run({2: factor}, are_unlike)

@@ -91,7 +91,7 @@ LIBRARIES = [
         "trainer_methods",
         errors="_save_checkpoint _load_best_model _load_rng_state",
     ),
-    Uses("scripts.saved_state", "transformers", "saved_state", "_save_checkpoint"),
+    Uses("scripts.files.saved_state", "transformers", "saved_state", "_save_checkpoint"),
     Uses("scripts.adapters.trainer_logs", "trl", "trainer_figures", "_metrics _total_train_tokens"),
     Uses(
         "scripts.adapters.trainer_logs",

@@ -52,6 +52,7 @@ def stepped(task: MultiTask, *batches: list[int]) -> ModelLearner:
     return learner
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "balance", ["equal", "uncertainty", "famo", GradientConflictRule("upgrad")]
 )
@@ -99,6 +100,7 @@ def test_training_ends_if_all_tasks_are_broken() -> None:
         learner.step([0, 1])
 
 
+@pytest.mark.slow
 def test_agents_continue_without_a_broken_task_and_report_it_once() -> None:
     task = MultiTask("t", plain, [part("a"), part("b", NAN), part("c", width=7)])
     links = tuple(Link(x, y, 1e-5, 1e9) for x, y in ("xy", "xz", "yz"))

@@ -134,6 +134,7 @@ def test_ten_epochs_beyond_the_memory_send_one_copy(machine):
     assert link.cache.storage.memory_bytes <= 15_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("problem", ["full", "failing", "tmpfs", "read-only"])
 def test_without_a_disk_the_cache_only_shrinks_and_keeps_what_it_has(machine, monkeypatch, problem):
     def fail(*_, **__):

@@ -61,6 +61,7 @@ def test_augmented_images_give_the_same_results(tmp_path):
     assert_same_training(job_of(tmp_path, {**task, "flip": True}), tmp_path / "pi")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["tensors", "arrays", "split", "transformed"])
 def test_a_local_copy_is_used_only_if_it_is_equal(tmp_path, kind):
     job = job_of(tmp_path, task_of(kind))

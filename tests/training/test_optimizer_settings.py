@@ -46,6 +46,7 @@ def resume(new, old, without=()):
     return new
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The epoch parameter")
 @pytest.mark.parametrize("settings", [{}, {"lr": 0.01, "weight_decay": 0.5}], ids=["same", "new"])
 @pytest.mark.parametrize("after", SCHEDULERS)

@@ -27,6 +27,7 @@ def find_outliers(rounds, weights=(1, 1, 1), num_verdicts=1):
 HEALTHY = [(1, 1, 1)] * 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_verdicts", [1, 2])
 @pytest.mark.parametrize(
     ("later", "expected"),

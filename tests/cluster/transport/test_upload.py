@@ -108,6 +108,7 @@ def received(sender):
     return (sender.home / "last.pt").read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [len(CONTENT), BLOCK_BYTES, 1, 0])
 def test_a_file_arrives_whole(sender, size):
     sender.save("last.pt", CONTENT[:size])

@@ -68,6 +68,7 @@ def test_urgent_commands_run_first_and_cancelled_ones_never():
     assert recorder.order == [*"adbc"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("blocked", ["command", "event loop", "replica"])
 def test_a_blocked_agent_counts_as_hung_and_an_idle_one_does_not(monkeypatch, blocked):
     recorder, checks = Recorder(), queue.SimpleQueue()

@@ -41,6 +41,7 @@ def zipped(data):
     return buffer.getvalue()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_away", [True, False])
 def test_paths_in_text_lead_into_the_project_and_then_into_the_next_workspace(is_away):
     job = Started(submit(inputs=["."]))
@@ -95,6 +96,7 @@ def test_permissions_arrive_also_if_nothing_else_has_changed():
     assert {name: stat.S_IMODE(os.stat(name).st_mode) for name in modes} == modes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
 def test_each_job_keeps_its_numbered_folder_whole(order):
     jobs = {name: Started(submit()) for name in "ab"}
@@ -165,6 +167,7 @@ def test_lines_that_two_jobs_append_to_a_new_file_are_merged_without_a_header(he
     assert Path("results.txt").read_text() == ("name\na\n" if header else "a\nb\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("looked", ["", "absent", "listed"])
 def test_an_earlier_job_s_log_keeps_a_job_at_home_only_once_it_looks_for_it(looked):
     first = Started(submit())
@@ -247,6 +250,7 @@ def test_a_machine_can_turn_the_filter_off(monkeypatch):
         assert address == ""
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(("code", "is_hidden"), [("os.system('true')", True), ("pass", False)])
 def test_without_the_filter_a_subprocess_counts_as_unobserved(observe, code, is_hidden):
@@ -346,6 +350,7 @@ def test_a_pth_file_from_another_machine_is_set_aside_only_if_python_could_run_i
     assert read(Path()) == {"rng.pth": "7"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("record", "is_outdated"),
     [
@@ -385,6 +390,7 @@ def test_paths_that_were_kept_for_a_checksum_work_after_cleaning_or_send_the_job
     assert Path(Path("list.txt").read_text()).read_text() == "sound"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "text", "is_found"),
     [
@@ -426,6 +432,7 @@ def test_a_machine_refuses_an_input_whose_checksum_would_become_wrong():
         job.enter()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("has_listener", [False, True])
 def test_temporary_files_that_are_gone_get_no_note(observe, tmp_path, has_listener):

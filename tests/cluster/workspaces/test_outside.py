@@ -45,6 +45,7 @@ def test_new_data_arrives_and_a_later_job_may_replace_it(run_away, tmp_path):
     assert os.name == "nt" or stat.S_IMODE((tmp_path / "desk/models").stat().st_mode) == 0o700
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

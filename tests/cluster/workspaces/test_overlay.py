@@ -154,6 +154,7 @@ def test_a_full_cache_keeps_only_what_is_in_use(provide, builds, monkeypatch):
         assert [*map(os.path.exists, (idle, busy, new))] == [False, True, True]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_version_that_is_unavailable_is_named(provide, publish):
     publish("plum", "2")

@@ -46,6 +46,7 @@ def user(tmp_path, monkeypatch):
     return Submitter(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "text"),
     [

@@ -284,6 +284,7 @@ def test_a_failed_job_goes_home_only_if_that_has_what_it_missed(findings, is_rep
     assert job.host.may_have_lacked(job.host.visitors["v"]) == is_repeated
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("name", ["TERM", "INT", "WINCH"])
 def test_a_native_call_that_another_process_has_interrupted_is_named(name):
@@ -383,6 +384,7 @@ def test_a_folder_with_more_reads_than_are_compared_is_named(
     ), told
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(not hasattr(socket, "AF_UNIX"), reason="Windows has no such sockets.")
 @pytest.mark.parametrize(
@@ -399,6 +401,7 @@ def test_work_that_a_service_does_for_the_job_is_named(name, has_filter):
     assert f"which files {path} has used" in told if name == "docker.sock" else not told, told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_digests", [True, False])
 @pytest.mark.parametrize("limit", ["MAX_CHECKED_FILES", "MAX_PREFIX_BYTES", "MAX_SEARCHED_BYTES"])
 def test_a_list_of_checksums_beyond_a_limit_keeps_the_paths(monkeypatch, limit, has_digests):

@@ -21,6 +21,7 @@ def state_in(folder):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [2, 5])
 def test_a_job_with_paths_in_its_checkpoint_is_done_on_another_machine(protocol):
     job = Started(submit())
@@ -35,6 +36,7 @@ def test_a_job_with_paths_in_its_checkpoint_is_done_on_another_machine(protocol)
         assert archive.testzip() is None
 
 
+@pytest.mark.slow
 def test_a_checkpoint_whose_checksum_is_stored_stays_as_it_is():
     job = Started(submit())
     folder = job.enter()

@@ -41,6 +41,7 @@ def test_several_problems_get_the_remedy_of_the_one_that_cannot_be_repaired():
     assert [kind for kind in RULES if RULES[kind].remedy in verdict.text] == ["stray"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("project")
 @pytest.mark.parametrize(
     ("inputs", "is_updated", "outcome"),

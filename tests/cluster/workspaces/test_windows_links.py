@@ -69,6 +69,7 @@ def replace(name, text):
     os.replace("new", name)
 
 
+@pytest.mark.slow
 def test_the_snapshot_of_a_command_has_neither_data_nor_secrets():
     write(Path(), files := {"scans.h5": "data", ".env": "password"})
     frozen = submit()
@@ -125,6 +126,7 @@ def test_large_data_is_shared_with_the_workspace_and_is_no_output():
     assert Path("scans.h5").stat().st_nlink == 1
 
 
+@pytest.mark.slow
 def test_a_job_that_replaces_large_data_keeps_the_earlier_version():
     write(Path(), {"scans.h5": LARGE})
     job = Started(submit())
@@ -180,6 +182,7 @@ def test_a_file_above_the_project_is_not_copied_and_counts_as_missed(on_another_
         assert unlinked_files(job.home, messages.Findings(**findings)) == {name}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "has_developer_mode", "is_named"),
     [
@@ -235,6 +238,7 @@ def test_each_spelling_of_the_project_leads_into_the_workspace(given):
     assert location.relocate(f"{given}2") == f"{given}2"
 
 
+@pytest.mark.slow
 def test_a_job_with_a_backslash_in_an_argument_does_not_go_to_linux(monkeypatch):
     monkeypatch.setattr(freezing, "os", SimpleNamespace(**{**vars(os), "name": "nt"}))
     assert r"the backslash in out\last.pt" in Started(submit(r"out\last.pt")).enter()

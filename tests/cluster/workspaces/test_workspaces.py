@@ -135,6 +135,7 @@ def test_data_beyond_the_limits_is_linked_and_can_still_be_sent_and_renamed(monk
     assert read(Path()) == files | {"big.bak": "x" * 20, "big.pt": "new"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "words", "inputs", "reason"),
     [

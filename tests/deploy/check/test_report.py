@@ -17,6 +17,7 @@ def test_every_generated_file_passes(deployment, case, version):
 EVERY_ONE = pytest.param(1, marks=[pytest.mark.processes, pytest.mark.slow])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [29, EVERY_ONE])
 @pytest.mark.parametrize("case", CASES)
 def test_seeded_mistakes_are_caught(deployment, case, every):

@@ -22,6 +22,7 @@ def test_all_pods_get_the_priority_class(tmp_path, options):
     assert {pod.spec.get("priorityClassName") for pod in pods} == {"high"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["--dashboard", "--serve", "--using kuberay"])
 def test_only_pods_with_a_gpu_get_the_runtime_class(tmp_path, options):
     objects = [*generate(tmp_path, JOB, f"--gpu --runtime-class nvidia {options}").values()]

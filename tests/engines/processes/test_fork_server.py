@@ -94,6 +94,7 @@ def test_exit_codes_input_and_signals_work_as_for_a_child(forks):
     assert exit_code(sleeper) == -signal.SIGTERM
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("preload", "variables", "reason"),
     [

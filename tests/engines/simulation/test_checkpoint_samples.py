@@ -50,6 +50,7 @@ def test_samples_that_a_round_did_not_wait_for_remain(strategy):
     assert_remaining_samples_are_untrained(trained(strategy))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(2)", TIMED])
 def test_samples_of_a_skipped_contribution_remain(strategy, monkeypatch):
     forward, calls = Counter.forward, []
@@ -66,6 +67,7 @@ def test_samples_of_a_skipped_contribution_remain(strategy, monkeypatch):
     assert_remaining_samples_are_untrained(result)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", WITH_SERVER)
 @pytest.mark.parametrize("index", [-3, -2])
 def test_the_audit_is_exact_if_a_run_is_killed_right_after_a_checkpoint(strategy, index):

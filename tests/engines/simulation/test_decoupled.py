@@ -90,6 +90,7 @@ def test_each_push_counts_once_whatever_fails(
         assert set(merged) <= set(committed_rounds(run))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_ms", [2302, 2360])
 def test_no_push_is_lost_with_the_server(played: Play, at_ms: int) -> None:
     with merged_rounds() as merged:

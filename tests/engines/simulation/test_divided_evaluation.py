@@ -47,6 +47,7 @@ def evaluations(
     return scores
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "chain(Timed(2), Reduce(), Outer(1.0))"])
 def test_a_divided_evaluation_is_shorter_and_gives_the_same_metrics(strategy):
     alone, divided = evaluations(strategy)
@@ -80,6 +81,7 @@ class ShiftedByObject(nn.Identity):
         return inputs - torch.from_numpy(self.state.shift)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [Shifted, ShiftedByList, ShiftedByObject])
 def test_outputs_of_a_model_with_other_attributes_are_not_used(first):
     assert len(evaluations(first=first)) == 2
@@ -93,6 +95,7 @@ def test_outputs_that_cannot_be_sent_are_computed_by_the_first_agent():
     assert len(scores) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("killed", "survivor"), ["ab", "ba"])
 def test_an_evaluation_is_repeated_if_an_agent_is_lost(killed, survivor):
     last = evaluations()[-1]
@@ -150,6 +153,7 @@ def test_an_agent_whose_test_set_was_not_compared_does_not_help(monkeypatch):
     assert "helpers" not in shared_evaluation(monkeypatch, share_data=False, share_evaluation=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage", [lambda part: "text", lambda p: (p[0], p[1][1:]), lambda p: (p[0], [1] * len(p[1]))]
 )
@@ -161,6 +165,7 @@ def test_malformed_outputs_of_a_helper_are_computed_again(monkeypatch, damage):
     assert scores["metrics"] == shared_evaluation(monkeypatch)["metrics"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("until", [{"epochs": 2}, {"steps": 24}])
 @pytest.mark.parametrize("strategy", ["streaming-diloco(8)", "asynchronous(2)", "gossip(2)"])
 def test_the_last_metrics_are_those_of_the_last_checkpoint(strategy, until):

@@ -76,6 +76,7 @@ def test_an_epoch_is_logged_at_its_last_step():
     assert [event["steps"] for event in events_of(result, "epoch")] == [10, 20, 30, 40]
 
 
+@pytest.mark.slow
 def test_the_time_left_after_a_resume_is_the_time_that_the_run_then_takes():
     saved = run({"steps": 100}).checkpoints[-1]
     result = run({"steps": 200}, resume=ResumeState(saved.files, saved.meta))
@@ -85,12 +86,14 @@ def test_the_time_left_after_a_resume_is_the_time_that_the_run_then_takes():
     assert fmean(ratios) == pytest.approx(1.0, abs=0.15)
 
 
+@pytest.mark.slow
 def test_equal_agents_are_as_fast_as_with_equal_shares():
     """Evaluations take a third of this run, and none of the baseline."""
     result = run({"epochs": 20}, per_sample_s=0.04, baselines=["equal"])
     assert result.summary["vs_equal"] == pytest.approx(1.0, abs=0.03)
 
 
+@pytest.mark.slow
 def test_the_predicted_gain_over_equal_shares_does_not_depend_on_the_measured_speed():
     slowdowns = [Fault(name, 4.0, kind="slow", factor=3.0) for name in NAMES]
     progress = events_of(run({"epochs": 12}, faults=slowdowns), "progress")
@@ -113,6 +116,7 @@ def test_the_seconds_of_a_run_include_those_before_a_restart_of_its_coordinator(
     assert result.summary["seconds"] == pytest.approx(result.seconds, rel=0.25)
 
 
+@pytest.mark.slow
 def test_the_absence_of_an_agent_that_returns_is_no_pause_of_the_run():
     result = run({"epochs": 8}, per_sample_s=0.2, faults=[Fault("b", 12.0, 15.0, "stop")])
     assert result.summary["rejoined"] == 1
@@ -120,6 +124,7 @@ def test_the_absence_of_an_agent_that_returns_is_no_pause_of_the_run():
     assert result.summary["pause_s"] < 10.0
 
 
+@pytest.mark.slow
 def test_the_usual_wait_for_a_slow_agent_is_no_pause_in_a_round_that_was_never_timed():
     job = {"until": {"epochs": 12}, "strategy": "local-sgd(5)", "per_sample_s": (0.05, 0.1, 0.2)}
     solo = events_of(run(**job, baselines=["solo", "equal"]), "window")[2]

@@ -59,12 +59,14 @@ def test_each_machine_trains_on_all_classes_of_a_sorted_dataset(strategy):
         assert len({frozenset(batch) for batch in batches}) > 0.95 * len(batches)
 
 
+@pytest.mark.slow
 def test_a_share_grows_as_the_samples_arrive():
     shares = [block["shares"]["b"] for block in of_kind(ten_epochs(FIXED), "block")]
     assert shares[0] < 12
     assert min(shares[len(shares) // 3 :]) > 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [FIXED, TIMED])
 def test_a_very_slow_link_does_not_slow_the_machine_that_has_the_data(strategy):
     run = run_job(strategy, link_per_s=30, agents={"use_all": True})
@@ -123,6 +125,7 @@ def interrupted():
     return saved, remaining
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [TIMED, "all-reduce"])
 def test_a_group_resumes_with_the_remaining_samples(strategy):
     saved, remaining = interrupted()

@@ -88,6 +88,7 @@ def test_a_group_is_formed_if_a_member_dies_before_it_passes_on_the_lists(chaine
     assert_weights_match_the_log(result.events, final_workers(result))
 
 
+@pytest.mark.slow
 def test_a_group_is_formed_if_no_lists_arrive(chained):
     made = simulation()
     made._post_lists = lambda sender, contact, lists: None

@@ -82,6 +82,7 @@ def test_every_machine_returns_and_no_sample_is_lost(seed):
     assert not [event for event in run.of("warning") if "formed again" in event["text"]]
 
 
+@pytest.mark.slow
 def test_a_group_that_is_replaced_during_an_overlapping_synchronisation_is_not_joined():
     faults = [
         Fault("d", 43.8, 1.0, "move"),

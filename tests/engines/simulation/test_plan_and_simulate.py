@@ -149,6 +149,7 @@ def test_a_checkpoint_of_a_large_cluster_holds_the_states_of_the_first_machines(
     assert len(kept) == 1 + plan_and_simulate.MAX_SHOWN_MACHINES
 
 
+@pytest.mark.slow
 def test_jobs_that_share_a_cluster_are_planned_without_their_code() -> None:
     cluster = load_cluster(EXAMPLES / "07_two_jobs" / "cluster.yaml")
     narrow = load_job(EXAMPLES / "07_two_jobs" / "narrow.yaml", ["task.model=absent_task:network"])

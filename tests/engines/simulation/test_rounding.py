@@ -77,6 +77,7 @@ def test_drift_is_bounded_without_regrouping(run, strategy):
     assert distance(outcome) < min(1e-4, 0.5 * rounds * (DRIFT - 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("platforms", [{"b": "y", "c": "z"}, {}], ids=["unlike", "like"])
 def test_a_scaled_tensor_is_found_at_the_next_check(run, platforms):
     checks = []

@@ -178,6 +178,7 @@ def test_adam_on_embeddings_takes_local_steps_only_at_a_low_rate(rate, turns_exa
     assert audit(result.events).is_exact
 
 
+@pytest.mark.slow
 def test_embeddings_that_a_few_steps_rewrite_get_no_local_step():
     given = job(strategy="auto", batch=BATCH, until={"epochs": 0.4}, agents={"use_all": True})
     result = simulate(given, factorisation(0.5), gpus("ab"))
@@ -185,6 +186,7 @@ def test_embeddings_that_a_few_steps_rewrite_get_no_local_step():
     assert any("harm the embeddings" in each["text"] for each in of_kind(result, "note"))
 
 
+@pytest.mark.slow
 def test_an_optimizer_that_cannot_be_scaled_keeps_exact_steps():
     result = train(torch.optim.Adagrad, gpus("ab"), until={"epochs": 0.4}, agents={"use_all": True})
     assert not any(parse(plan["strategy"]).has_local_steps for plan in plans(result))

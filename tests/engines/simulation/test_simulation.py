@@ -110,6 +110,7 @@ def test_all_members_end_bitwise_equal_and_every_sample_is_learned_once(strategy
     assert outcome.summary["accuracy"] > 0.6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "all-reduce-int8", "local-sgd(3)"])
 def test_waiting_for_others_does_not_count_as_computing(strategy: str) -> None:
     where = world(latency_s=0.004)
@@ -182,6 +183,7 @@ def test_synchronising_after_each_sgd_step_equals_averaging_gradients() -> None:
 # Whatever dies
 
 
+@pytest.mark.slow
 def test_a_death_while_the_first_group_connects_does_not_end_the_run() -> None:
     healthy = simulate(job(), setup(), world())
     (formed_s,) = [e["time_s"] for e in of_kind(healthy, "term")]

@@ -77,6 +77,7 @@ def test_every_sample_enters_the_model_once_despite_faults(seed):
     assert_weights_match_the_log(result.events, final_workers(result))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("losers", ["b", "bc"])
 def test_an_agent_that_missed_a_result_receives_it(monkeypatch, losers):
     run, missed = timed_exchange.TimedExchange.run, []
@@ -175,6 +176,7 @@ def test_a_checkpoint_holds_only_committed_steps():
         assert snapshot.private["scheduler"]["last_epoch"] == saved.meta["num_steps"]
 
 
+@pytest.mark.slow
 def test_a_plateau_schedule_gets_the_loss_of_each_epoch():
     scheduler = partial(torch.optim.lr_scheduler.ReduceLROnPlateau, mode="max", patience=0)
     result = simulate(timed_job(), counting(scheduler=scheduler), world(), competing(0))
@@ -196,6 +198,7 @@ def test_a_sample_with_an_invalid_loss_ends_the_run():
     assert "Lower the learning rate" in of_kind(result, "error")[0]["text"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(10))
 def test_a_run_resumes_within_an_epoch_on_other_agents(seed):
     first = simulate(timed_job(checkpoint_every_s=1.0), counting(), world(), random_faults(seed))
@@ -235,6 +238,7 @@ def test_a_round_with_an_invalid_loss_is_trained_again(monkeypatch):
     assert_weights_match_the_log(result.events, final_workers(result))
 
 
+@pytest.mark.slow
 def test_agents_agree_on_batch_statistics_with_compression_and_momentum():
     inputs = 3 + torch.randn(NUM_TRAIN, 4, generator=torch.Generator().manual_seed(0))
     pairs = TensorDataset(inputs, inputs.argmax(1))
@@ -262,6 +266,7 @@ def waiting_fraction(result):
     return waited_s / (waited_s + sum(event["compute_s"] for event in of_kind(result, "work")))
 
 
+@pytest.mark.slow
 def test_agents_hardly_wait_beside_a_competing_program():
     timed, fixed = (
         waiting_fraction(simulate(timed_job(strategy=s), counting(), world("ab"), competing(0, 30)))
@@ -360,6 +365,7 @@ def test_unsuitable_transforms_are_refused(text):
         parse(f"chain({text}, Outer(1.0))")
 
 
+@pytest.mark.slow
 def test_the_planner_corrects_a_lasting_prediction_error(monkeypatch):
     finish_round = step.finish_round
 
@@ -376,6 +382,7 @@ def test_the_planner_corrects_a_lasting_prediction_error(monkeypatch):
     assert abs(last["error"]) < first["error"] / 2
 
 
+@pytest.mark.slow
 def test_machines_that_slow_down_do_not_count_against_the_kind_of_round():
     drift = [Fault(name, at_s, kind="slow", factor=1.04) for name in "ab" for at_s in range(3, 24)]
     faults = [*drift, Fault("a", 20.0, kind="slow", factor=2.0)]

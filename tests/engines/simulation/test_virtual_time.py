@@ -100,6 +100,7 @@ def test_a_stuck_member_is_left_out_until_it_continues(
     assert any("b" in event["leases"] for event in after)
 
 
+@pytest.mark.slow
 def test_a_short_silence_does_not_make_a_member_suspected(played: Play) -> None:
     for kind in ("stop", "cut"):
         run = played("all-reduce", [Fault("b", UNDER_WAY_S, 0.3, kind)], num_epochs=8.0)
@@ -145,6 +146,7 @@ def test_a_stopped_server_is_replaced(
         holds_each_push_once(run, pushed)
 
 
+@pytest.mark.slow
 def test_a_briefly_stopped_server_is_not_replaced(played: Play) -> None:
     run = played("parameter-server()", [Fault(SERVER, UNDER_WAY_S, 1.0, "stop")], num_epochs=8.0)
     sound(run, "parameter-server()", 8)
@@ -152,6 +154,7 @@ def test_a_briefly_stopped_server_is_not_replaced(played: Play) -> None:
     assert len(run.of("term")) == 1
 
 
+@pytest.mark.slow
 def test_a_stopped_server_is_replaced_although_the_coordinator_died(played: Play) -> None:
     faults = [Fault(SERVER, UNDER_WAY_S, None, "stop"), Fault("", 2.4, 0.5, "coordinator")]
     run = played("parameter-server()", faults, num_epochs=8.0)
@@ -207,6 +210,7 @@ def holds_each_push_once(run: Any, pushed: dict[int, Tensor]) -> None:
     assert torch.allclose(last.global_params(), first_N - moved_N, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_ms", [2302, 2309, 2318])
 def test_each_committed_push_counts_once_although_the_server_died(
     played: Play, monkeypatch: pytest.MonkeyPatch, at_ms: int

@@ -51,6 +51,7 @@ def test_a_run_is_sent_afterwards_and_goes_on_when_resumed(tmp_path):
     assert delete_run(folder) == []
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_federation_is_tracked(tmp_path):
     import torch

@@ -168,6 +168,7 @@ def test_learners_of_the_same_task_have_no_affinity() -> None:
     assert affinities_of([("greek", "greek-2")], {"greek": "greek", "greek-2": "greek"}, {}) == {}
 
 
+@pytest.mark.slow
 def test_the_loss_of_utility_is_bounded_and_the_result_is_stable() -> None:
     rng = random.Random(0)
     for _ in range(40):

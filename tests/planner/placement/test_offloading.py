@@ -14,6 +14,7 @@ from tests.support.oracles.offloading import cluster, convex_optimum
 NUM_CLUSTERS = 300
 
 
+@pytest.mark.slow
 def test_the_result_equals_the_convex_optimum():
     ratios = []
     for seed in range(NUM_CLUSTERS):

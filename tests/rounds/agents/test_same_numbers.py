@@ -416,6 +416,7 @@ def weigh(state: Callable[[float], None], model: nn.Module, optimizer: Any, load
             optimizer.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("given", [{}, {"strategy": "chain(Fp16(), Reduce())"}])
 def test_a_weighted_loss_counts_by_its_weights(env: Any, given: Any) -> None:
     make, tolerance = partial(build, "dense"), 1e-3 if given else 1e-9
@@ -448,6 +449,7 @@ LOSSY = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", LOSSY)
 def test_no_gradient_stays_none_whatever_the_exchange(env: Any, strategy: str) -> None:
     make = partial(build, "unused")
@@ -456,6 +458,7 @@ def test_no_gradient_stays_none_whatever_the_exchange(env: Any, strategy: str) -
         assert not torch.equal(weights["head.weight"], make().state_dict()["head.weight"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("learn", [learn_as_job, learn_in_loops])
 def test_other_dtypes_are_equal_within_their_rounding(

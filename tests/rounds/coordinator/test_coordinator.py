@@ -60,6 +60,7 @@ def test_each_sample_is_used_once_as_long_as_one_member_lives(
     assert h.checkpoints[-1].meta["round"] == h.run.progress.ledger.committed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["auto", "all-reduce"])
 def test_the_same_inputs_give_the_same_outputs(harness, job, strategy):
     h = harness(3, strategy=strategy, baselines=["solo", "equal"], until={"epochs": 30.0})
@@ -78,6 +79,7 @@ def test_the_same_inputs_give_the_same_outputs(harness, job, strategy):
     assert twin.run.outbox.checkpoints == h.checkpoints
 
 
+@pytest.mark.slow
 def test_a_silent_member_is_suspected_early_and_evicted_late(harness):
     h = harness(until={"epochs": 1e4})
     h.default_sample_s = 0.005
@@ -467,6 +469,7 @@ def test_an_evicted_agent_that_reconnects_is_not_profiled_again(harness):
     assert h.run.failure == ""
 
 
+@pytest.mark.slow
 def test_old_reports_of_an_evicted_agent_are_ignored(harness):
     h = evict(harness)
     h.run_until(lambda: h.run.progress.ledger.issued)
@@ -476,6 +479,7 @@ def test_old_reports_of_an_evicted_agent_are_ignored(harness):
     assert h.run.progress.ledger.issued == issued
 
 
+@pytest.mark.slow
 def test_an_agent_that_reconnects_with_another_model_is_rejected(harness):
     h = evict(harness)
     h.send("b", h.reconnected("b", ready=h.task_ready(shape=(11,))))
@@ -502,6 +506,7 @@ def test_a_reconnection_of_a_connected_member_changes_nothing(harness):
 # Members that no longer hold the same
 
 
+@pytest.mark.slow
 def test_members_report_digests_at_intervals(harness):
     h = harness(until={"epochs": 1e4})
     h.run_until_training()
@@ -524,6 +529,7 @@ def test_slow_digests_are_requested_less_often(harness):
     assert 2 <= sum(m.digest for m in h.messages_of(messages.Block, to="a")) <= 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("platform", ["", "another"])
 def test_only_unlike_platforms_are_asked_for_sketches(harness, platform):
     h = harness(until={"epochs": 1e4}).run_until_training()

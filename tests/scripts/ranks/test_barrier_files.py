@@ -547,6 +547,7 @@ def test_a_folder_that_the_script_has_emptied_is_its_own(tmp_path):
     assert (run.finish(), contents(run.desk).keys()) == ("", {"out/model.h5", "logs/events"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("writer", "reader"), [NAMES, NAMES[::-1]])
 @pytest.mark.parametrize("name", ["last.pt", "out/last.pt"])
 @pytest.mark.parametrize("order", ["write step read", "read step write", "write barrier read"])
@@ -653,6 +654,7 @@ def test_a_lost_machine_that_has_sent_a_newer_version_than_it_reported_lacks_not
     assert contents(run.desk) == {"log": "12"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("writer", "reader"), [NAMES, NAMES[::-1]])
 @pytest.mark.parametrize("check", [lambda: os.path.exists("out/a"), lambda: Path("out").is_dir()])
 @pytest.mark.parametrize(

@@ -74,6 +74,7 @@ def run_rank(run, code, lender_folder=None):
         return subprocess.run(command, cwd=run.laptop, start_new_session=True).returncode
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "received"),
     [

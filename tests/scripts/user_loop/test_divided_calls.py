@@ -120,6 +120,7 @@ def assert_as_alone(train, shares, rows):
     return agents
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("net", "compute", "rows"),
     [

@@ -65,6 +65,7 @@ def assert_as_alone(run, rows, **options):
     assert [sizes[-1] for _, sizes in results] == rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
 @pytest.mark.parametrize("net", [Net, Squeezing, partial(Net, nn.BatchNorm1d)])
 def test_each_agent_computes_its_rows_and_sees_all_outputs(net, mode):
@@ -87,6 +88,7 @@ def test_values_that_the_model_keeps_cover_all_rows():
     assert_as_alone(partial(script, net=Keeping, evaluate=read_hidden), WHOLE)
 
 
+@pytest.mark.slow
 def test_features_that_the_model_stores_in_a_dict_cover_all_rows():
     def run(me):
         cache = {}
@@ -101,6 +103,7 @@ def test_features_that_the_model_stores_in_a_dict_cover_all_rows():
     assert_as_alone(run, WHOLE)
 
 
+@pytest.mark.slow
 def test_features_from_a_hook_cover_each_row_once():
     def extract(me, model):
         features = []
@@ -119,6 +122,7 @@ def test_a_deterministic_run_evaluates_whole():
     assert_as_alone(script, WHOLE, deterministic=True, strategy="all-reduce")
 
 
+@pytest.mark.slow
 def test_an_agent_with_other_weights_gives_no_rows_to_the_others():
     def with_other_weights_on_b(me, model):
         weights = copy.deepcopy(model.state_dict())
@@ -139,6 +143,7 @@ def test_agents_with_other_inputs_each_get_their_own_outputs():
     assert_as_alone(partial(script, evaluate=in_own_order), WHOLE)
 
 
+@pytest.mark.slow
 def test_an_evaluation_on_the_first_agent_alone_is_soon_no_longer_tried():
     def first_only(me, model):
         before = len(own("sizes"))
@@ -164,6 +169,7 @@ def test_rows_that_come_too_late_are_not_taken_for_those_of_the_next_epoch():
     assert [sizes for _, sizes in results] == [[32, 21], [32, 9], [32, 5]]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::torch.jit.TracerWarning")
 def test_a_model_can_be_traced_exported_compiled_and_saved_between_epochs():
     def convert(me, model):

@@ -199,6 +199,7 @@ def bucket_bytes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
     return cast(int, request.param)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [plain, zero_first, by_closure, clipped, scaled])
 def test_two_members_learn_what_one_machine_learns(env: Any, script: Script) -> None:
     scripts = ScriptGroup(env, script)
@@ -307,6 +308,7 @@ def test_a_step_before_all_its_batches_is_skipped(env: Any) -> None:
         assert torch.allclose(vector, wanted, rtol=1e-12, atol=1e-14)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_of_every_step", [True, False])
 def test_a_schedule_counts_common_steps(env: Any, is_of_every_step: bool) -> None:
     def scheduled(mine: Mine) -> None:
@@ -576,6 +578,7 @@ def minimising(name: str) -> Script:
     return script
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SUMMED_LOSSES)
 def test_a_summed_loss_gives_the_weights_of_one_machine(env: Any, name: str) -> None:
     wanted = alone(minimising(name), env.samples)

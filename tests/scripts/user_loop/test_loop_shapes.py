@@ -117,6 +117,7 @@ def drawing(num_samples, generator=None):
     return DataLoader(X, 8, sampler=RandomSampler(X, True, num_samples, generator))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_small_chunks")
 @on_one_and_two
 @pytest.mark.parametrize(
@@ -152,6 +153,7 @@ def test_an_endless_sampler_with_a_length_is_refused(monkeypatch):
         assert_as_plain(counting(iter, lambda: DataLoader(X, 8, sampler=sampler)), ALONE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [0, 1])
 def test_an_endless_stream_is_not_counted_forever(monkeypatch, num_workers):
     for module in (wrappers, worker_streams):
@@ -198,6 +200,7 @@ def gan(turns):
     return train
 
 
+@pytest.mark.slow
 @on_one_and_two
 @pytest.mark.parametrize("turns", ["xcccg", "xcxcxcg", "xcxcxg", "xgcxcxc"])
 def test_a_critic_takes_several_steps(turns, shares):

@@ -63,6 +63,7 @@ def balanced(out, y, step):
     return F.binary_cross_entropy_with_logits(out, y, pos_weight=(y > 0).float().mean(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -87,6 +88,7 @@ def test_a_model_that_relates_its_samples_gets_whole_batches_by_default():
     assert not first.warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -101,6 +103,7 @@ def test_harmless_variants_are_cut(options):
     assert_exact(script(**options), may_cut=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cross-entropy", "padded", "sum"])
 def test_offloaded_activations_are_left_to_the_backward_pass(name):
     def train(me):
@@ -120,6 +123,7 @@ def offloading_script(accumulate, offloading=None):
     return script(by_inverse_count, accumulate)
 
 
+@pytest.mark.slow
 def test_an_offloaded_factor_is_exact_if_it_is_readable_declared_or_irrelevant():
     assert_exact(offloading_script(1), may_cut=True)
     expected = script(lambda out, y, _: (out - y).square().sum() / len(y), 3)(None)
@@ -154,18 +158,21 @@ def test_a_declared_reduction_allows_cuts(name, reduction):
     assert_exact(script(name), may_cut=True, loss_reduction=reduction)
 
 
+@pytest.mark.slow
 def test_a_loss_may_change_during_training():
     train = script(lambda out, y, step: LOSSES["changing"](out, y, step + 4 - NUM_STEPS))
     assert_exact(train, may_cut=True)
     assert_exact(train, may_cut=False, loss_reduction="other")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dice", "padded"])
 def test_a_default_run_is_exact_and_does_not_warn(name):
     (first, _), _ = assert_exact(script(name), may_cut=True, exact=False)
     assert not first.warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counts", [False, True])
 def test_a_loop_may_fetch_a_step_first(counts):
     def loop(losses, step, loader, num):

@@ -146,6 +146,7 @@ def test_batches_may_be_fetched_early(loop, accumulate):
     torch.testing.assert_close(train(SingleAgent()), train(None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loop", "num"), [(before_backward, 2), (before_forward, 1), (fetch_first, 2)]
 )
@@ -211,6 +212,7 @@ def two_backward_each(losses, step, loader, num):
             step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", [one_backward, concatenated, two_backward_each])
 @pytest.mark.parametrize(("num", "shares"), [(2, BOTH), (4, {"a": 4, "b": 4})])
 def test_batches_of_equal_size_need_no_backward_pass_of_their_own(loop, num, shares):

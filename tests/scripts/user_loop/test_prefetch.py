@@ -89,6 +89,7 @@ def test_the_loop_fetches_samples_that_are_fast_or_have_no_workers(
     assert noted.asked == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_loader_s_own_workers_share_each_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prefetch, "MIN_SAMPLE_FETCH_S", 0.0)
@@ -118,6 +119,7 @@ def seed_workers_alike(_: int) -> None:
         seed(0)  # type: ignore[operator]
 
 
+@pytest.mark.slow
 def test_agents_augment_a_batch_alike_whichever_process_fetches_it(monkeypatch):
     data: Any = Random()
     drawn = []
@@ -139,6 +141,7 @@ class Switched(Random):
         return self.is_on, torch.rand(()).item()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("are_persistent", [False, True])
 def test_workers_see_changes_between_epochs_unless_they_are_persistent(
     monkeypatch: pytest.MonkeyPatch, are_persistent: bool
@@ -158,6 +161,7 @@ def test_workers_see_changes_between_epochs_unless_they_are_persistent(
     assert len(set(drawn)) == 3
 
 
+@pytest.mark.slow
 def test_workers_outlive_the_thread_that_started_them(monkeypatch):
     monkeypatch.setattr(prefetch, "MIN_SAMPLE_FETCH_S", 0.0)
     loader = DataLoader(range(9), num_workers=1, persistent_workers=True)
@@ -172,6 +176,7 @@ class Counting(IterableDataset):
         return iter(range(20))
 
 
+@pytest.mark.slow
 def test_a_stream_s_workers_outlive_the_thread_that_began_the_epoch():
     batches = ScriptBatches(DataLoader(Counting(), num_workers=1))
     with ThreadPoolExecutor(1) as thread:

@@ -106,6 +106,7 @@ def assert_as_alone(train, agents):
         assert not agent.warnings + agent.restarts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plain", [False, True])
 @pytest.mark.parametrize(
     ("recover", "at"),
@@ -116,6 +117,7 @@ def test_totals_lists_averages_and_meters_count_each_step_once(recover, at, plai
     assert_as_alone(train, recover(train, at))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [9, 10])
 def test_a_range_with_several_steps_in_a_turn_continues(at):
     assert_as_alone(two_steps_in_a_turn, resume(two_steps_in_a_turn, at))
@@ -221,6 +223,7 @@ def train(me):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "turn", "text"),
     [
@@ -239,6 +242,7 @@ def test_a_resume_stops_if_a_value_has_no_place(tmp_path, start, turn, text):
         resume(script("new"), 10, checkpoint(script("old"), 10))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_complete", [True, False])
 def test_a_checkpoint_of_an_earlier_release_resumes_only_with_its_numbers(is_complete):
     def train(me):

@@ -141,6 +141,7 @@ def halving(optimizer):
     return StepLR(optimizer, 1, 0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*lr_scheduler")
 @pytest.mark.parametrize("scenario", [partial(failure, at=5), partial(late_start, at=6)])
 @pytest.mark.parametrize(

@@ -221,6 +221,7 @@ def test_a_script_resumes_from_a_checkpoint(tmp_path: Path) -> None:
 PREPARE = "model, optimizer, loader = me.prepare("
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error:Detected call of `lr_scheduler.step")
 @pytest.mark.parametrize("scheduled", ["prepared", "made before", "made after"])
 def test_a_schedule_by_passes_moves_between_a_stop_and_the_next_pass(
@@ -480,6 +481,7 @@ def test_others_would_raise_between_steps_too_late(tmp_path: Path) -> None:
     assert raised_by(tmp_path, text).is_certain_elsewhere
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "place"),
     [

@@ -168,6 +168,7 @@ def test_scripts_restart_if_a_repeated_step_updates_a_teacher_twice():
         assert ["twice in `teacher`" in text for text in agent.restarts] == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [float, torch.tensor, int])
 @pytest.mark.parametrize("updates_first", [True, False])
 def test_the_loss_of_a_repeated_step_sees_the_numbers_of_its_first_attempt(kind, updates_first):
@@ -390,6 +391,7 @@ def test_state_that_cannot_be_restored_is_refused(value, text):
         SingleAgent().register_state(step=value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "odd",
     [

@@ -99,6 +99,7 @@ def combined(loss_of, cut=7, reduction="auto"):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [7, 5, 9])
 @pytest.mark.parametrize("name", SUMS)
 def test_sums_are_added(name, cut):
@@ -106,6 +107,7 @@ def test_sums_are_added(name, cut):
     torch.testing.assert_close(found, gradient(SUMS[name]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [7, 3, 9])
 @pytest.mark.parametrize("name", MEANS)
 def test_means_are_averaged(name, cut):

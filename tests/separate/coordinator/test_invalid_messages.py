@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -82,6 +83,7 @@ def make_coordinator() -> SeparateCoordinator:
     return SeparateCoordinator(job, num_agents=2)
 
 
+@pytest.mark.slow
 @settings(max_examples=settings.default.max_examples // 4)
 @given(st.lists(invalid_messages, min_size=1, max_size=6))
 def test_the_others_finish_their_tasks(said: list[dict[str, Any]]) -> None:

@@ -149,6 +149,7 @@ def test_a_mask_in_info_is_a_second_input(project):
         coterie.load(folder, device="cpu").action(torch.eye(2), [1, 0, 1])
 
 
+@pytest.mark.slow
 def test_a_recurrent_policy_is_traced_for_one_length(project):
     folder = train(coterie.PPO(World, memory, **SMALL))
     with pytest.raises(JobError, match="one length only"):
@@ -190,6 +191,7 @@ def test_players_obey_their_masks(project):
     assert program(*map(torch.from_numpy, inputs.values()))[1].tolist() == [[[1], [2]]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "space"),
     [
@@ -216,6 +218,7 @@ def test_observations_are_converted_as_in_training(project, algorithm, space):
             model.action(observations / 255)
 
 
+@pytest.mark.slow
 def test_a_recurrent_policy_refuses_observations_without_their_episode(project):
     model = coterie.load(train(coterie.PPO(World, memory, **SMALL)), device="cpu")
     with pytest.raises(JobError, match=r"of the shape \(-1, 5\)"):

@@ -112,6 +112,7 @@ def test_the_run_of_a_table_gets_the_scores_of_its_own_evaluation(project, label
     assert as_json("predict", "t", "t.csv", "--id", "age")["answers"][19]["age"] == "19"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "message"),
     [

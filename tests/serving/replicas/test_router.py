@@ -194,6 +194,7 @@ def mean_time_s(sites, per_s, choose):
     return sum(times_s) / len(times_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("per_s", [0.05, 1, 16, 50])
 @pytest.mark.parametrize("cloud_s", [0.01, 0.1, 0.5, 2.0])
 def test_offloading_by_measured_times_is_as_quick_as_the_plan(per_s, cloud_s):

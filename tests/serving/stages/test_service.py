@@ -151,6 +151,7 @@ def test_a_spare_machine_takes_the_layers_of_one_that_dies_with_a_request(serve,
     serve(play)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["measure", "fetch", "load"])
 @pytest.mark.parametrize("fault", ["dies", "OSError: disk full"])
 def test_a_machine_that_fails_before_it_answers_is_replaced(serve, command, fault):

@@ -76,6 +76,7 @@ IN_MEMORY = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", IN_MEMORY.values(), ids=IN_MEMORY)
 def test_one_changed_label_is_noticed(make):
     assert not differences(lambda: make(labels()), lambda: make(labels()))

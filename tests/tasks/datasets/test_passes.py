@@ -124,6 +124,7 @@ class Split(IterableDataset[int]):
         return iter(range(NUM) if worker is None else range(worker.id, NUM, worker.num_workers))
 
 
+@pytest.mark.slow
 def test_a_stream_is_not_read_in_parts() -> None:
     stream = Streamed(Split())
     assert list(DataLoader(stream, batch_size=None, num_workers=1)) == list(range(NUM))
@@ -133,6 +134,7 @@ def test_a_stream_is_not_read_in_parts() -> None:
         list(DataLoader(stream, num_workers=2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data", [Streamed(Shuffled()), Transformed([(torch.zeros(1), i) for i in range(NUM)], noisy)]
 )

@@ -61,6 +61,7 @@ def first_step(make):
     return [each.tolist() for each in environments.step(which, which)[:2]], environments.problems
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("given", "same"),
     [

@@ -442,6 +442,7 @@ def test_a_dataset_of_very_many_objects_is_refused_before_they_are_copied(starte
     assert len(visited) < 100
 
 
+@pytest.mark.slow
 def test_arrays_are_summed_where_the_kernel_hides_its_pages(started, monkeypatch):
     monkeypatch.setattr(written_pages, "_has_page_map", lambda: False)
     found = train(CASES["large tensor"](None))
@@ -450,6 +451,7 @@ def test_arrays_are_summed_where_the_kernel_hides_its_pages(started, monkeypatch
     assert train(CASES["large tensor"](None)) == found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_worker", [True, False])
 def test_a_page_that_the_kernel_is_moving_is_not_a_change(in_worker, started, monkeypatch):
     """Each look at the page tables finds another page in transit, as during a long compaction."""
@@ -469,6 +471,7 @@ def test_a_page_that_the_kernel_is_moving_is_not_a_change(in_worker, started, mo
     assert (started[0].refusal, started[0].num_delivered >= len(EPOCH) - 2) == ("", True)
 
 
+@pytest.mark.slow
 def test_a_sum_keeps_the_rounding_of_several_threads(started, monkeypatch):
     values = torch.randn(1 << 20, generator=torch.Generator().manual_seed(0))
     case = Case(Samples(lambda self, i: (values[i:].sum(), torch.get_num_threads())))
@@ -483,6 +486,7 @@ def test_a_sum_keeps_the_rounding_of_several_threads(started, monkeypatch):
     assert (started[0].refusal, started[0].num_delivered > 5) == ("", True)
 
 
+@pytest.mark.slow
 def test_hanging_workers_are_given_up(started, monkeypatch):
     monkeypatch.setattr(process_workers, "MIN_PATIENCE_S", 0.01)
     monkeypatch.setattr(process_workers, "PATIENCE_READS", 0)
@@ -491,6 +495,7 @@ def test_hanging_workers_are_given_up(started, monkeypatch):
     assert started[0].refusal == refusals.HANGS
 
 
+@pytest.mark.slow
 def test_a_changed_file_stops_training_at_a_later_comparison(started, tmp_path, monkeypatch):
     def before_step(step):
         if step == 3:
@@ -526,6 +531,7 @@ def wait_until(condition):
         time.sleep(0.005)
 
 
+@pytest.mark.slow
 def test_workers_survive_ctrl_c_and_are_collected_when_they_are_closed(started):
     def before_step(step):
         if step == 3:

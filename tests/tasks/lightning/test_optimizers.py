@@ -20,6 +20,7 @@ STEP, PLATEAU = StepLR(SGD, 1), ReduceLROnPlateau(SGD)
 EVERY_STEP = {"scheduler": STEP, "interval": "step", "frequency": 2, "name": "rate"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("returned", "schedules"),
     [

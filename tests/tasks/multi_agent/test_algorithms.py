@@ -28,6 +28,7 @@ def train(folder, task, steps, batch=128, **options):
     return coterie.train(task, functools.partial(Adam, lr=0.01), batch, {"steps": steps}, **options)
 
 
+@pytest.mark.slow
 def test_players_of_different_kinds_learn_and_are_evaluated(tmp_path):
     result = train(tmp_path, coterie.MAPPO(Signs, **QUICK), 6)
     agent = TrainedAgent.of(Path(result.folder))
@@ -37,6 +38,7 @@ def test_players_of_different_kinds_learn_and_are_evaluated(tmp_path):
     assert agent.record(tmp_path / "signs.gif", seed=0) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("policies", "is_best"), [("independent", True), ("kind", False)])
 def test_only_independent_policies_answer_one_observation_differently(tmp_path, policies, is_best):
     task = coterie.IPPO(functools.partial(Signs, is_opposed=True), policies=policies, **QUICK)
@@ -56,6 +58,7 @@ def test_self_play_finds_the_winning_moves(tmp_path):
     assert scores["success"] > 0.7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "game"), [("MAPPO", "Spread-v0"), ("SelfPlay", Nim)])
 def test_a_resumed_run_equals_an_uninterrupted_one(tmp_path, kind, game):
     task = getattr(coterie, kind)(game, test_episodes=2, **QUICK)

@@ -35,6 +35,7 @@ def _forget_steps():
     small_worlds.steps.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["info", "observation"])
 @pytest.mark.parametrize("name", TASKS)
 def test_no_forbidden_action_is_taken(name, place):

@@ -91,6 +91,7 @@ def test_the_parts_of_a_dict_are_scaled_separately() -> None:
     assert Scaled(spaces, True)(observations).unique().tolist() == pytest.approx([0.2, 3, 10])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "actions"),
     [(coterie.PPO, "start"), (coterie.DQN, "start"), (coterie.SAC, "bounded")],

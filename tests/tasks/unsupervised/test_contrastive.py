@@ -149,6 +149,7 @@ def test_invalid_arguments_are_refused(changes: dict[str, Any], words: str) -> N
         scored(**changes)
 
 
+@pytest.mark.slow
 def test_pretrained_features_help_with_few_labels(
     learned: Callable[..., Any],
 ) -> None:

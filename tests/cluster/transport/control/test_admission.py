@@ -112,6 +112,7 @@ def test_names_that_no_agent_may_have(name):
     assert len(str(refused.value)) < 300
 
 
+@pytest.mark.slow
 @given(st.text(), st.integers(1, 64))
 def test_every_machine_has_a_name_for_its_agent(host, max_length):
     check_agent_name(to_agent_name(host, max_length))

@@ -223,6 +223,7 @@ def test_an_urgent_message_ends_a_sum_and_frees_the_gpu(pair: list[Peer]) -> Non
     assert isinstance(bob.transport._nccl_groups["ann", "bob"], NcclGroup)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["an error of NCCL", "a lost link"])
 def test_a_sum_that_cannot_finish_is_aborted(
     pair: list[Peer], monkeypatch: pytest.MonkeyPatch, cause: str
@@ -242,6 +243,7 @@ def test_a_sum_that_cannot_finish_is_aborted(
         waits.result(DEADLINE_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["an urgent message", "a lost link"])
 def test_a_script_that_waits_for_the_gpu_is_freed_and_its_sums_are_discarded(
     pair: list[Peer], monkeypatch: pytest.MonkeyPatch, cause: str

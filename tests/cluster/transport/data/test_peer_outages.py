@@ -15,6 +15,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.slow
 def test_a_silent_peer_is_named_and_returns_at_another_address():
     names = ("desk", "laptop")
     with isolated_bed([Host(name, mbit=100) for name in names]) as bed, ExitStack() as stack:

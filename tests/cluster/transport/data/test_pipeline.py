@@ -480,6 +480,7 @@ def test_pipelines_of_processes_equal_the_whole_model(tmp_path: Path) -> None:
             torch.testing.assert_close(found[str(index)], parameter.grad, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_killed_member_aborts_the_batch_and_can_be_replaced(
     peers: list[Peer], tmp_path: Path

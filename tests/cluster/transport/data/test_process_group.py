@@ -399,6 +399,7 @@ def expected_result(expression: str, rows_MN: torch.Tensor, weight_M: torch.Tens
     return strategy.exchange.combine([Message(*each) for each in met if each[2]])[0]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_processes_agree_with_the_aggregation_rule(tmp_path: Path) -> None:
     weights = {"unequal": [5.0, 1.0, 10.0], "one-idle": [5.0, 0.0, 10.0]}

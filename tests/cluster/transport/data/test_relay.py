@@ -322,6 +322,7 @@ def proxy(to: str) -> tuple[str, Callable[[], None], Callable[[], None]]:
     return f"127.0.0.1:{listener.getsockname()[1]}", cut, close
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("broken", ["sender", "receiver"])
 def test_a_short_disconnection_loses_nothing(network: Network, broken: str) -> None:
     address, key = network.server.address[:-41], network.server.address[-41:]

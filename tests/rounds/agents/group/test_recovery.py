@@ -187,6 +187,7 @@ def test_a_state_is_sent_in_blocks(env: Any, monkeypatch: pytest.MonkeyPatch) ->
     assert group.workers["c"].full_digest() == group.workers["a"].full_digest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "num_vectors"),
     [({}, 3), ({"strategy": "diloco-int8(2)", "every": 2}, 4)],  # with an outer momentum

@@ -40,6 +40,7 @@ def probe(mine=None, sample_s=0.004, profiler=None, free_bytes=math.inf):
     return profile, [size for size in sizes if size]
 
 
+@pytest.mark.slow
 def test_only_the_first_probe_of_an_unthrottled_agent_is_brief():
     profiler, throttled = new_profiler(), new_profiler(agents={"local": 2, "speeds": [1, 0.5]})
     first, second = probe(profiler=profiler)[1], probe(profiler=profiler)[1]

@@ -186,6 +186,7 @@ def test_bytes_are_those_of_the_parameters_and_of_what_each_sample_saves() -> No
     assert probed.bytes_per_sample == inputs + outputs + log_softmax + target
 
 
+@pytest.mark.slow
 def test_the_part_of_a_batch_that_fits_follows_from_shapes() -> None:
     fitting = fitting_fraction(learner(), batch=10_000, free_bytes=400_000)
     assert 0.1 < fitting < 0.5

@@ -54,6 +54,7 @@ def probe(mine: ModelLearner, free_bytes: float = math.inf) -> StepProfile:
     return probed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [perceptron, convolutions])
 def test_a_sample_takes_one_to_three_times_what_it_saves(model: object) -> None:
     mine = learner(model)
@@ -72,6 +73,7 @@ def test_estimating_huge_batches_changes_nothing() -> None:
     assert all(p.grad is None for p in mine.model.parameters())
 
 
+@pytest.mark.slow
 def test_a_batch_that_does_not_fit_is_not_tried() -> None:
     mine = learner(convolutions)
     _, per_sample = step_bytes(mine, (4_000, 16_000))

@@ -222,6 +222,7 @@ def test_shares_change_at_most_twice_in_a_hundred_stationary_rounds(harness, kin
     assert changes <= 6
 
 
+@pytest.mark.slow
 def test_noisy_steps_do_not_keep_shares_far_from_the_best(harness):
     h, shares = stationary(harness, NOISE["a loaded machine"], num_rounds=300)
     devices = h.run.world.devices

@@ -34,6 +34,7 @@ def test_a_script_on_one_agent_answers_for_its_own_loss(harness):
     assert run_script(harness, diverging, num_agents=1).failure == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "loss_at",
     [

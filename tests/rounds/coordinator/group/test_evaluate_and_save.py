@@ -117,6 +117,7 @@ def test_a_run_ends_without_the_best_weights_of_a_lost_member(harness):
     assert not h.run_to_end().run.failure
 
 
+@pytest.mark.slow
 def test_a_long_epoch_is_evaluated_at_intervals(harness):
     h = harness(until=ENDLESS)
     h.num_train, h.default_sample_s = 10**6, 0.05
@@ -212,6 +213,7 @@ def test_expensive_checkpoints_take_a_limited_part_of_the_time(harness):
     assert second - first == pytest.approx(9.0 / MAX_PAUSED_FRACTION, abs=5.0)
 
 
+@pytest.mark.slow
 def test_losses_shorten_the_checkpoint_interval(harness):
     h = harness(until=ENDLESS, checkpoint_every_s="auto")
     h.default_sample_s, h.save_pause_s = 0.03, 0.1
@@ -226,6 +228,7 @@ def test_losses_shorten_the_checkpoint_interval(harness):
     assert times[-1] - times[-2] == pytest.approx(38.0, abs=3.0)  # four losses in a day
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_killed", [1, 2])
 def test_the_only_copy_of_the_model_is_saved_at_once(harness, num_killed):
     h = harness(until=ENDLESS, checkpoint_every_s="auto")
@@ -330,6 +333,7 @@ def test_a_resumed_run_completes_the_epochs_of_its_checkpoint(harness, at):
         assert sorted([*mine.get(epoch, []), *theirs.get(epoch, [])]) == list(range(640))
 
 
+@pytest.mark.slow
 def test_comparisons_use_rounds_that_count(harness):
     h = harness(2, baselines=["solo", "equal"], until={"epochs": 100.0})
     h.sample_s["b"] = 0.003

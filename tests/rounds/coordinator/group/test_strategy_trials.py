@@ -53,6 +53,7 @@ def test_a_short_run_tries_nothing(harness):
     assert h.events_of("trial") == []
 
 
+@pytest.mark.slow
 def test_a_requested_strategy_prevents_trials(harness):
     h = harness(until=ENDLESS, strategy="local-sgd(4)")
     h.default_sample_s = 0.02

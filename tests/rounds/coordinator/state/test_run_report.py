@@ -37,6 +37,7 @@ def test_a_summary_agrees_with_the_events(finished):
     assert figures["reasons"] in [e["reasons"] for e in decided]
 
 
+@pytest.mark.slow
 def test_the_summary_contains_the_comparisons(finished):
     figures, arms = summary(finished.run).fields(), finished.run.measurements.throughput.by_arm
     assert figures["vs_equal"] == pytest.approx(
@@ -55,6 +56,7 @@ def test_a_run_that_never_began_has_a_summary_too(harness):
     assert figures["strategy"] is figures["vs_equal"] is figures["ideal_fraction"] is None
 
 
+@pytest.mark.slow
 def test_every_event_is_valid_json(finished):
     for event in finished.events:
         json.dumps(event, allow_nan=False)
@@ -95,6 +97,7 @@ def test_equal_shares_are_predicted_where_they_were_not_measured(harness):
     )
 
 
+@pytest.mark.slow
 def test_a_decisions_event_explains_it(finished):
     decision = finished.run.planning.decisions[0]
     event = json.loads(json.dumps(decision_to_event(decision)))

@@ -84,6 +84,7 @@ def test_collectives(connect, hosts, length, stride):
     on_all(connect(hosts), run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [2, 20_000])
 def test_reduce_operations_and_dtypes(connect, length):
     common = {"SUM": 12, "AVG": 4, "PRODUCT": 48, "MIN": 2, "MAX": 6}

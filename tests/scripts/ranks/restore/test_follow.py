@@ -163,6 +163,7 @@ def test_a_finished_run_continues_with_more_epochs(tmp_path, plain):
     assert_same_files(again.cwd, plain.cwd)
 
 
+@pytest.mark.slow
 def test_a_finished_run_continues_from_its_weights_if_a_setting_has_changed(tmp_path):
     script = write_script(tmp_path, "for batch in loader: train(batch)")
     first = Attempt(tmp_path / "first", script).succeed()

@@ -259,6 +259,7 @@ def test_a_rank_that_died_in_its_set_up_gets_its_deleted_files_back(restart, sto
     assert_unchanged(run, stopped)
 
 
+@pytest.mark.slow
 def test_repeated_steps_add_their_lines_to_a_log_once(tmp_path):
     loop = """
 table = open(f"table-{rank}.txt", "w")
@@ -316,6 +317,7 @@ for epoch in range(first, 4):
 """
 
 
+@pytest.mark.slow
 def test_a_script_whose_checkpoint_is_newer_than_coterie_s_stays_at_its_own(tmp_path):
     path = write_script(tmp_path, WITHIN_EPOCHS)
     first = Attempt(tmp_path / "first", path, until={"steps": 11}, every_s=0).succeed()
@@ -324,6 +326,7 @@ def test_a_script_whose_checkpoint_is_newer_than_coterie_s_stays_at_its_own(tmp_
     assert run.succeed().reports("progress")[-1]["has_passed_over"]
 
 
+@pytest.mark.slow
 def test_a_script_that_clears_its_resume_point_on_the_way_is_not_set_back_to_it(tmp_path):
     path = write_script(tmp_path, WITHIN_EPOCHS)
     first = Attempt(tmp_path / "first", path, until={"steps": 13}).succeed()
