@@ -292,7 +292,7 @@ def test_distillation_minimises_the_divergence_despite_a_loss(
     assert threads.counts["teach.load"] > teacher_stages
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_quantised_teacher_scores_nearly_like_the_exact_one(root, threads):
     tasks = ({"distillation": DISTILLATION | {"teacher_bits": bits}} for bits in (None, 8))
     runs = [train(root, each, until={"steps": 1}) for each in tasks]

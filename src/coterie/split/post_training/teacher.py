@@ -166,6 +166,9 @@ class Teacher:
             "names": self._layout.names,
             "shapes": self._layout.shapes,
             "will_restore": True,  # An unchanged shard is kept.
-            **{"recomputes": False, "has_spare_memory": True, "target_bytes": 0},
+            "optimizer_bits": 32,  # A teacher trains nothing, so it needs no 8-bit kernels.
+            "recomputes": False,
+            "has_spare_memory": True,
+            "target_bytes": 0,
         }
         await stage.call("load", values)
