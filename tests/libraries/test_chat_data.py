@@ -160,6 +160,7 @@ def predict(*arguments):
     return json.loads(result.stdout)["answers"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_beams", [1, 2])
 def test_predict_reads_the_forms_of_finetune(tmp_path, num_beams):
     byte_tokenizer("{% for m in messages %}{{ m.content }}{% endfor %}").save_pretrained("base")
@@ -177,6 +178,7 @@ def test_predict_reads_the_forms_of_finetune(tmp_path, num_beams):
     assert len({each["output"] for each in expected}) > 1
 
 
+@pytest.mark.slow
 def test_a_new_run_of_a_handwritten_job_skips_bad_responses(tmp_path):
     write(tmp_path, *({"prompt": f"{n}", "completion": "a", "label": n < 4} for n in range(20)))
     task = {"kind": "language_model", "model": "base", "train": "chats.jsonl", "validation": 0}
@@ -187,6 +189,7 @@ def test_a_new_run_of_a_handwritten_job_skips_bad_responses(tmp_path):
         assert json.loads(result.stdout)["steps"] == num_steps
 
 
+@pytest.mark.slow
 def test_a_run_reads_its_own_columns_in_other_files(tmp_path):
     write(tmp_path, *({"ask": text, "reply": "x", "id": 1} for text in "abc"))
     finetune("--steps=1", "--agents=1", "--name=own", "--columns=prompt=ask,response=reply")

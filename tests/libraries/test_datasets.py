@@ -37,6 +37,7 @@ def test_a_stream_has_each_sample_once_in_a_pass_and_another_order_in_the_next()
     assert sorted(passes[0]) == sorted(passes[1]) == list(range(NUM))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

@@ -111,6 +111,7 @@ def test_lora(chats, options):
     check_row("chats", finetune(options), chats)
 
 
+@pytest.mark.slow
 def test_all_weights(chats):
     check_row("chats", finetune("--full"), chats, refused={"merged": "no adapter"})
 

@@ -70,6 +70,7 @@ def test_the_owner_and_a_guest_reproduce_the_printed_loss(options):
     assert baseline["value"] == pytest.approx(held_out.load("base")["test_loss"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", PRIVATE])
 def test_copies_of_a_chat_stay_on_one_side_for_owner_and_guests(options):
     write(Path(), *[{"messages": chat(f"{n}?", "Yup")} for n in range(12)] * 10)
@@ -82,6 +83,7 @@ def test_copies_of_a_chat_stay_on_one_side_for_owner_and_guests(options):
         assert (len(train) + len(test), bool(test)) == (12, True)
 
 
+@pytest.mark.slow
 def test_a_private_record_is_a_whole_text_and_counts_even_if_it_is_skipped():
     records = [{"text": "a" * 250}, {"messages": chat("?" * 200, "No")}, {"text": "short"}]
     write(Path(), *records)
@@ -117,6 +119,7 @@ def test_a_guest_with_another_template_or_an_unpinned_model_is_refused():
         OwnData(data.file, data.terms, data.terms.job_at(".")).load()
 
 
+@pytest.mark.slow
 def test_python_starts_a_federation():
     start = partial(coterie.finetune, "base", None, guests=["ann"], rounds=1)
     result, _ = real_federation(
@@ -125,6 +128,7 @@ def test_python_starts_a_federation():
     assert (result.summary["rounds"], [*result.summary["guest_scores"]]) == (1, ["ann"])
 
 
+@pytest.mark.slow
 def test_simulated_guests_share_a_file_and_resume():
     job_of("--guests 2 --rounds 1")
     # At the usual rate, the loss of the one held-out record jumps from round to round.
@@ -136,6 +140,7 @@ def test_simulated_guests_share_a_file_and_resume():
     assert second["metrics"]["test_loss"] < first["metrics"]["test_loss"]
 
 
+@pytest.mark.slow
 def test_a_run_from_a_federation_scores_none_of_its_file():
     job_of("--guests 2 --rounds 1")
     parent = command("federate federated.yaml --simulate --set task.train=chats.jsonl")["folder"]

@@ -47,6 +47,7 @@ def test_a_comparison_is_optional_and_cannot_fail_the_run(monkeypatch):
     assert (summary["steps"], "compar" in screen.replace(str(Path.cwd()), "")) == (1, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("placement", ["--agents=1", "--agents=2", "--agents=1 --stages=1"])
 def test_a_harmful_run_stops_early_and_says_so(placement):
     options = "--set", "optimizer.with.maximize=true", "--set", "until.patience=1"
@@ -93,6 +94,7 @@ def test_a_finished_lora_run_continues_with_more_steps():
     assert second["metrics"]["test_loss"] < first["metrics"]["test_loss"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "until", "num_decay_steps"),
     [

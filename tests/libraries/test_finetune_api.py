@@ -170,12 +170,14 @@ def test_agents_generate_the_same_text():
     assert coterie.generate("base", ["a", "bc"], max_tokens=5, agents=1) == alone
 
 
+@pytest.mark.slow
 def test_the_example_of_the_manual_runs():
     code, names = re.search(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1], {}
     exec(re.sub(r"HuggingFaceTB/[\w-]+", "base", code), names)
     assert names["result"].summary["epochs"] == 2
 
 
+@pytest.mark.slow
 def test_continue_starts_a_run_then_leaves_it_and_then_extends_it():
     runs = [finetune("--continue", "--no-compare", f"--steps={n}")[0] for n in (2, 2, 3)]
     assert [each["steps"] for each in runs] == [2, 2, 3]

@@ -249,6 +249,7 @@ def test_a_file_is_converted_again_only_when_it_changes(capsys):
     check_logits(coterie.load(path), "qwen3")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["removed", "truncated", "overwritten"])
 @pytest.mark.parametrize("name", ["model-00001-*", "generation_config.json"])
 def test_a_damaged_folder_is_converted_again(name, damage):

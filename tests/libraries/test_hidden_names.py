@@ -22,6 +22,7 @@ def library(name):
     return pytest.importorskip(name, reason="nox -s libraries installs it")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("uses", "name"), cases(LIBRARIES))
 def test_a_hidden_name_gives_the_right_result_or_an_error(uses, name, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)

@@ -132,6 +132,7 @@ def test_bfloat16_keeps_the_adapter_in_float32(root: Path) -> None:
     assert fast.step(range(8)) == pytest.approx(exact.step(range(8)), rel=0.02)
 
 
+@pytest.mark.slow
 def test_a_run_stores_only_its_adapter_and_resumes_exactly(root: Path) -> None:
     whole, run = train(root, steps=5), train(root, steps=2)
     for path in (run / "best.safetensors", *run.glob("checkpoints/*/model.safetensors")):
@@ -229,6 +230,7 @@ def test_agents_detect_other_examples(root: Path) -> None:
     assert digest() == digest() != digest(max_length=6)
 
 
+@pytest.mark.slow
 def test_an_agent_without_the_file_trains_alike(root: Path) -> None:
     keys = {"optimizer": "torch.optim:AdamW", "batch": 8, "until": {"steps": 1}}
     job = Job(name="t", task=spec(model=str(root / "base")), root=str(root), **keys)

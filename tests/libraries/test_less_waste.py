@@ -12,6 +12,7 @@ transformers = pytest.importorskip("transformers")
 LENGTHS = [90, 3, 5, 88, 1, 40]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bert", "roberta", "distilbert", "mpnet", "albert", "deberta-v2"])
 def test_groups_give_the_outputs_and_gradients_of_single_texts(kind):
     torch.manual_seed(0)

@@ -77,6 +77,7 @@ def export(*arguments):
     return result.output
 
 
+@pytest.mark.slow
 def test_a_peft_adapter_continues_with_its_scaling_modules_and_template():
     tuned = save_peft(use_rslora=True, rank_pattern={"v_proj": 2}, modules_to_save=["lm_head"])
     byte_tokenizer(CHATML).save_pretrained("tuned")
@@ -283,6 +284,7 @@ def test_a_wrong_full_module_is_refused(name, problem):
     assert problem in finetune(f"--full-modules={name}", "--dry-run")[0]["error"]
 
 
+@pytest.mark.slow
 def test_from_starts_where_a_run_ended_and_records_it(base_model):
     stage("base", "first", "--lr=0.05")
     stage("base", "second", "--from=first", STILL)
@@ -290,6 +292,7 @@ def test_from_starts_where_a_run_ended_and_records_it(base_model):
     assert read_parent(Path("runs/second")).folder == str(Path("runs/first").resolve())
 
 
+@pytest.mark.slow
 def test_a_later_stage_scores_no_prompt_that_an_earlier_one_has_trained_on(base_model):
     def write_chats(numbers, response):
         records = ({"prompt": f"{n}?", "response": response} for n in numbers)

@@ -232,6 +232,7 @@ def test_equal_rewards_and_cut_responses_are_reported_before_the_first_step(root
     assert (result.exit_code, threads.counts["loss"]) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reward", ["falling", "same"])
 def test_a_run_that_does_not_improve_the_model_says_so(root, threads, reward):
     task = {"grpo": GRPO | {"rewards": [f"rewards.py:{reward}"]}, "validation": 0.3}

@@ -47,6 +47,7 @@ def prompts_of(path, template=CHATML, grpo=NUMBER):
     return [tokenizer.decode(each.tokens) for each in prompts.train], " ".join(prompts.notes)
 
 
+@pytest.mark.slow
 def test_every_pair_that_is_left_out_is_reported(tmp_path):
     alike = {"chosen": "a" * 70, "rejected": "a" * 70 + "b"}
     changes = [
@@ -193,6 +194,7 @@ def test_a_dry_run_loads_the_rewards_and_tools(dry_run, tmp_path):
     assert not [*tmp_path.glob("*.yaml")]
 
 
+@pytest.mark.slow
 def test_a_dry_run_calls_each_reward_once(dry_run, tmp_path):
     source = "def size(completions, level):\n    return [level[0], len(completions[1])]"
     (tmp_path / "own.py").write_text(source)

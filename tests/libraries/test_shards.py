@@ -134,6 +134,7 @@ def test_each_stored_tensor_is_read_by_one_shard(tmp_path):
     assert sorted(reads) == sorted(stored.index)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["llama", "gpt2", "qwen3_moe"])
 def test_sizes_match_what_a_shard_holds_and_saves(family, tmp_path):
     source, whole = saved(family, tmp_path, intermediate_size=64)

@@ -213,6 +213,7 @@ def test_the_token_loss_of_trainer_is_cut_unless_a_term_is_added(penalty):
     assert_exact(train, may_cut=not penalty)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [1, 3])
 def test_the_own_loss_of_a_language_model_is_cut(accumulate):
     def train(me):

@@ -188,6 +188,7 @@ def test_generate_takes_a_draft_model_and_refuses_an_unfit_one(tmp_path):
             coterie.generate(model, "w2", **options)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("speculation", [True, False])
 def test_a_server_counts_drafted_and_accepted_tokens(tmp_path, speculation):

@@ -175,6 +175,7 @@ def test_only_the_chosen_experts_are_active(name, fraction, tmp_path):
     assert block.active_params / block.params == pytest.approx(fraction, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["granite4", "qwen3.5"])
 def test_the_activations_of_recurrent_layers_are_predicted(name, tmp_path):
     source, storages = tiny(name, tmp_path), {}

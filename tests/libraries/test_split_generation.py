@@ -113,6 +113,7 @@ def test_joined_stages_generate_alike_when_their_direct_links_break(tmp_path):
     assert [command for _, command in cluster.calls].count("load") == 3
 
 
+@pytest.mark.slow
 def test_a_newcomer_that_is_slow_to_get_its_weights_stalls_nobody(tmp_path):
     with Cluster(saved(tmp_path), "ab").running(num_stages=2) as cluster:
         cluster.stuck.update({("c", "missing"), ("d", "missing")})
@@ -223,6 +224,7 @@ def test_an_agent_runs_no_remote_code_that_its_job_does_not_name():
         GenerationStage(StageContext()).load(Message({"source": source.to_json()}))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_openai_client_streams_across_a_loss_and_is_told_about_an_outage(tmp_path):
     cluster = Cluster(saved(tmp_path / "tiny"), "ab")

@@ -162,7 +162,7 @@ def test_a_run_that_is_stopped_without_agents_resumes_from_its_snapshot(
     root, threads, on_one_device, monkeypatch
 ):
     def stop_without_agents(run):
-        run.is_interrupted = bool(threads.counts and not threads.pool.agents)
+        run.is_interrupted = bool(threads.counts and not threads.workers.agents)
 
     threads.faults["step", 4] = threads.kill
     with monkeypatch.context() as patch:

@@ -11,6 +11,7 @@ pytest.importorskip("transformers")
 SLOW = [pytest.mark.processes, pytest.mark.slow]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("project", "run", "inputs"),
     [
@@ -41,6 +42,7 @@ def test_post_trained_models_generate_the_same_text(tmp_path, monkeypatch, proje
     stored_runs.check_predictions(run, "new.txt", "--use", "max_tokens=6")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("project", "run", "limit", "num_steps"),
     [

@@ -27,6 +27,7 @@ TABLES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", TABLES.values(), ids=TABLES)
 def test_one_changed_label_is_noticed(make):
     assert not differences(lambda: make(labels()), lambda: make(labels()))

@@ -119,6 +119,7 @@ def test_a_resumed_run_keeps_its_date():
     assert str(load_job("runs/chats/job.yaml").task.template_date) == "2020-02-03"
 
 
+@pytest.mark.slow
 def test_choosing_options_does_not_tokenize_the_data_again(monkeypatch):
     write(Path(), [ASK, says(str(Path.cwd()))])  # No other test has cached these tokens.
     calls, tokenize = [], chat_examples.TokenizedFile
@@ -127,6 +128,7 @@ def test_choosing_options_does_not_tokenize_the_data_again(monkeypatch):
     assert len(calls) == 1
 
 
+@pytest.mark.slow
 def test_a_template_of_the_processor_is_used():
     Path("base/chat_template.jinja").unlink()
     Path("base/chat_template.json").write_text(json.dumps({"chat_template": PARTS}))

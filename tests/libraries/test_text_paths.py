@@ -142,6 +142,7 @@ def test_documents_may_have_ids_and_a_limit():
     assert post(model, "/v1/rerank", query="w3", documents=[{"id": 7}]).status == 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["entities", "labels"])
 def test_empty_lists_have_the_type_of_full_ones(field):
     kind = "Token" if field == "entities" else "Sequence"

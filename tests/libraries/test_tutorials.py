@@ -179,6 +179,7 @@ def test_second_machine(reader):
     assert blocks(reader.page, "text")[-1].splitlines()[0] in reader.run("coterie audit")
 
 
+@pytest.mark.slow
 def test_pool(reader):
     reader.join(reader.start("coterie pool")).await_output("Paired")
     reader.run("coterie examples")

@@ -105,6 +105,7 @@ def test_a_template_without_a_place_for_reasoning_gets_it_as_text(base):
     assert trained(base, example) == "<think>\nTwo and two\n</think>\n\n4<end>"
 
 
+@pytest.mark.slow
 def test_only_the_new_tokens_of_the_data_are_trained(base):
     assert started().lora.tokens == base.convert_tokens_to_ids([*TAGS])
     assert started(lora={"full_modules": ["lm_head"]}).lora.tokens is None
