@@ -106,4 +106,8 @@ def hub(monkeypatch):
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
+        # A failed download does not wait for the others, whose retries would reach the next test.
+        for thread in threading.enumerate():
+            if thread.name == "download":
+                thread.join()
         server.shutdown()
