@@ -40,7 +40,13 @@ class SubmitSettings:
 
 
 def checked_request(settings: SubmitSettings, queue: Queue, offered: list[str]) -> Request:
-    """Return the request, or raise JobError. `offered` receives lines to print, now and later."""
+    """Check a submission's options against the pool, and return them as a request.
+
+    Lines that the command should print are appended to `offered`, also after this call.
+
+    Raises:
+        JobError: If the pool cannot accept these options.
+    """
     check_pool_version(queue)
     chosen = chosen_devices(queue, settings.on)
     if queue.is_on_ray():

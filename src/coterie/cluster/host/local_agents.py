@@ -1,4 +1,4 @@
-"""Starts the local agents of a run that is driven by messages, and their spares."""
+"""Starts the agents that train a whole model or run a script on this machine, and their spares."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Starts the local stages and replicas of a run or a server that is driven by calls."""
+"""Starts the stages of a split model, or the replicas of a server, on this machine."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ class RunHost:
     ) -> RunHost:
         """Open the host of a run, which keeps its keys in the run folder.
 
-        `past_events` are those of an earlier host of the same command. The new one then has the
+        `past_events` is the run's log if an earlier host has crashed. The new one then has the
         same address and keys, so that the joined machines reconnect.
         """
         is_new_run = not past_events

@@ -248,7 +248,10 @@ async def load_stage(stage: RemoteAgent, outline: Outline, cuts: Sequence[str], 
 
 @dataclass(frozen=True)
 class StageService:
-    """Opens a router of pipelines. `on_first` gets the model's name and version."""
+    """Starts the stages of a split model, and routes requests to the pipelines that they form.
+
+    `on_first` is called with the model's name and version when the server has started.
+    """
 
     agents: WorkerSettings
     settings: StageSettings

@@ -1,4 +1,4 @@
-"""The state that the parts of a server share, and what they log and print through it."""
+"""Holds a running server's settings, port and log, and reports its address and its replicas."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ class Rounds(ABC):
     holds_model_on_server: ClassVar[bool]
     """Whether the server holds the model, of which each agent has a copy of a different age."""
     steps_in_lockstep: ClassVar[bool]
-    """Whether all agents begin each round together, and stand still when none is issued."""
+    """Whether all agents begin each round together, and wait until the next one is issued."""
     evaluates_after_rounds: ClassVar[bool]
     """Whether an evaluation follows the issued rounds, instead of starting at once."""
     pauses_to_evaluate: ClassVar[bool]
