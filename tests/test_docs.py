@@ -29,12 +29,25 @@ from coterie.cli import app
 from coterie.config.cluster import load_cluster
 from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import load_job
-from tests.support.manual import BLOCK, DOCS, EXAMPLES, ROOT, SOURCES, blocks, invoke, save_files
+from tests.support.manual import (
+    BLOCK,
+    DOCS,
+    EXAMPLES,
+    ROOT,
+    SOURCES,
+    TUTORIAL,
+    TUTORIALS,
+    Tutorial,
+    blocks,
+    invoke,
+    save_files,
+)
 
 PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md"), ROOT / "benchmarks" / "README.md"])
 OTHER_PROGRAMS = {"cd", "curl", "docker", "git", "kubectl", "nox", "pip", "python", "sbatch", "sky"}
 OTHER_PROGRAMS |= {"export", "llama-cli", "lm_eval", "loginctl", "ollama", "ssh", "systemctl"}
-MAX_WORDS = 58_000
+MAX_WORDS = 38_000
+MAX_README_WORDS = 900
 # Coterie's processes pass these to each other. MODULES is a constant.
 INTERNAL_VARIABLES = """
     GIVEN_VARIABLES NODE_COPY NODE_LOCATION
@@ -97,16 +110,17 @@ def test_pages_that_other_files_mention_exist():
     files = [path for path in ROOT.iterdir() if path.is_file()]
     for name in ("src", "tests", "examples", "benchmarks"):
         files += [path for path in (ROOT / name).rglob("*") if path.suffix in (".py", ".yaml")]
+    page = re.compile(r"\b(?:docs/[\w/-]+|ARCHITECTURE)\.md(?:#[\w-]+)?")
     mentions = {
         (path.name, link)
         for path in files
-        for link in re.findall(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?", path.read_text(errors="replace"))
+        for link in page.findall(path.read_text(errors="replace"))
     }
-    assert ("pyproject.toml", "docs/concepts/architecture.md#dependencies") in mentions
+    assert ("pyproject.toml", "ARCHITECTURE.md#dependencies") in mentions
     assert [(name, link) for name, link in mentions if is_broken(link, ROOT)] == []
 
 
-@pytest.mark.parametrize("name", ["CONTRIBUTING.md", "docs/concepts/architecture.md"])
+@pytest.mark.parametrize("name", ["CONTRIBUTING.md", "ARCHITECTURE.md"])
 def test_developer_pages_name_every_package_and_only_existing_paths(name):
     paths = set(re.findall(r"`(\w+/[\w./]*)`", (ROOT / name).read_text()))
     assert {f"{path.parent.name}/" for path in SOURCES.glob("*/__init__.py")} <= paths
@@ -137,9 +151,16 @@ def test_the_reference_lists_the_variables_of_the_source():
 
 
 def test_the_manual_is_short():
-    pages = set(DOCS.rglob("*.md")) - set(DOCS.glob("reference/*.md"))
-    num_words = sum(len(page.read_text("utf-8").split()) for page in pages)
+    notice = runpy.run_path(str(DOCS / "generate.py"))["NOTICE"]
+    pages = set(DOCS.rglob("*.md")) - {DOCS / "reference" / "models.md"}
+    texts = [page.read_text("utf-8") for page in pages]
+    num_words = sum(len(text.split()) for text in texts if not text.startswith(notice))
     assert num_words <= MAX_WORDS, "Cut topics or repetition from the manual."
+
+
+def test_the_readme_is_short():
+    num_words = len((ROOT / "README.md").read_text("utf-8").split())
+    assert num_words <= MAX_README_WORDS, "Move topics from the README to the manual."
 
 
 # -- Commands, files and snippets ------------------------------------------------------------------
@@ -213,13 +234,14 @@ def test_python_snippets_use_existing_names(page):
 
 
 def test_the_federation_tutorial_shows_the_job_of_its_example():
-    (shown,) = blocks(DOCS / "tutorials" / "federation.md", "yaml")
+    (shown,) = blocks(TUTORIALS["federation"], "yaml")
     assert yaml.safe_load(shown) == yaml.safe_load((EXAMPLES / "19_federated/job.yaml").read_text())
 
 
 def test_the_custom_algorithm_is_that_of_the_example():
-    shown = blocks(DOCS / "guides" / "reinforcement.md", "python")[-1]
-    assert (EXAMPLES / "17_reinforcement" / "reinforce.py").read_text().endswith(shown)
+    shown = blocks(DOCS / "reinforcement.md", "python")
+    example = (EXAMPLES / "17_reinforcement" / "reinforce.py").read_text()
+    assert any(map(example.endswith, shown))
 
 
 def test_weights_and_events_are_read_as_the_guide_says(monkeypatch):
@@ -249,8 +271,13 @@ def test_every_tutorial_is_followed_to_its_end():
     """The tests below run only first steps, but need neither libraries nor network namespaces."""
     tests = (ROOT / "tests" / "libraries" / "test_tutorials.py").read_text()
     followed = re.findall(r"^def test_(\w+)\(reader\b", tests, flags=re.MULTILINE)
-    pages = {page.stem.replace("-", "_") for page in DOCS.glob("tutorials/*.md")}
-    assert set(followed) == {*pages, "readme"}
+    assert set(followed) == {*TUTORIALS, "readme"}
+    sections = {
+        Tutorial(page.relative_to(DOCS).as_posix(), index)
+        for page in DOCS.rglob("*.md")
+        for index, _ in enumerate(TUTORIAL.findall(page.read_text("utf-8")))
+    }
+    assert sections == set(TUTORIALS.values())
 
 
 def follow(page, start, options=""):
@@ -270,13 +297,13 @@ def test_first_run(folder):
 
 
 def test_script_tutorial(folder, capsys):
-    save_files(DOCS / "tutorials" / "pytorch-script.md")
+    save_files(TUTORIALS["pytorch_script"])
     assert runpy.run_path("train.py")["accuracy"] > 0.8
     assert len(capsys.readouterr().out.splitlines()) == 5
 
 
 def test_federation_tutorial(folder, monkeypatch):
-    page = DOCS / "tutorials" / "federation.md"
+    page = TUTORIALS["federation"]
     follow(page, "coterie examples")
     monkeypatch.syspath_prepend(folder / "examples" / "19_federated")
     follow(page, "coterie federate", "--set until.rounds=3")
@@ -285,7 +312,7 @@ def test_federation_tutorial(folder, monkeypatch):
 
 
 def test_reinforcement_tutorial(folder):
-    page = DOCS / "tutorials" / "reinforcement.md"
+    page = TUTORIALS["reinforcement"]
     save_files(page)
     follow(page, "coterie train", "--set until.steps=4")
     assert "return" in follow(page, "coterie evaluate").lower()

@@ -1,4 +1,4 @@
-"""Run the commands of every tutorial and of the README's pool. A test has the name of its page.
+"""Run the commands of every tutorial and of the README's pool. `TUTORIALS` has each test's page.
 
 The hosts have a network of their own, so fixed ports and discovery work as the pages say. Tiny
 models in the first host's Hugging Face cache stand in for those of the Hub.
@@ -20,7 +20,7 @@ import torch
 
 from tests.libraries.tiny_models import SIZES, bert, transformers
 from tests.support.image_jobs import write_images
-from tests.support.manual import DOCS, EXAMPLES, ROOT, blocks
+from tests.support.manual import EXAMPLES, ROOT, TUTORIALS, blocks
 from tests.support.private_network import private_network
 from tests.support.tutorial_reader import CODE, Reader, finish
 
@@ -36,10 +36,10 @@ TEMPLATE = (
 
 @pytest.fixture
 def reader(request, tmp_path, monkeypatch):
-    name = request.node.name.removeprefix("test_").replace("_", "-")
+    name = request.node.name.removeprefix("test_")
     with private_network(tmp_path, "first", "second") as (first, second):
         monkeypatch.chdir(first.folder)
-        page = ROOT / "README.md" if name == "readme" else DOCS / "tutorials" / f"{name}.md"
+        page = ROOT / "README.md" if name == "readme" else TUTORIALS[name]
         reader = Reader(page, first, second)
         yield reader
     assert not reader.remaining, "The test has not run these commands of the tutorial."

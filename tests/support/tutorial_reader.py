@@ -1,4 +1,4 @@
-"""Follows a tutorial on two hosts, with the commands and files that its page shows."""
+"""Follows a tutorial on two hosts, with the commands and files that it shows."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.manual import blocks, save_files
+from tests.support.manual import Tutorial, blocks, save_files
 from tests.support.private_network import Command, Host
 
 CODE = r"(?<=coterie join )\d+-[a-z]+-[a-z]+"
 
 
 class Reader:
-    """Runs a page's commands in order. A test names only the first words of each one."""
+    """Runs a tutorial's commands in order. A test names only the first words of each one."""
 
-    def __init__(self, page: Path, first: Host, second: Host) -> None:
+    def __init__(self, page: Tutorial | Path, first: Host, second: Host) -> None:
         self.page, self.first, self.second = page, first, second
         self.remaining = "".join(blocks(page, "sh")).splitlines()
         save_files(page)
