@@ -5,7 +5,7 @@ import re
 
 from tests.support.source_tree import ROOT, SRC, tree
 
-PAGE = ROOT / "docs" / "concepts" / "architecture.md"
+PAGE = ROOT / "ARCHITECTURE.md"
 
 
 def exists(file, name):

@@ -14,7 +14,10 @@ from benchmarks import ROOT
 from benchmarks.common.report import Results, print_table
 
 FOLDER = ROOT / "benchmarks"
-README, MANUAL = (FOLDER / "README.md").read_text(), (ROOT / "docs" / "benchmarks.md").read_text()
+README = (FOLDER / "README.md").read_text()
+MANUAL = "".join(
+    (ROOT / "docs" / name).read_text() for name in ("benchmarks.md", "measurements.md")
+)
 NAMES = re.findall(r"^\| `([\w.]+)` \|", README.partition("\n## ")[0], re.MULTILINE)
 COMMANDS = re.findall(
     r"^python (?:-m )?benchmarks[./](?!testbed)(\S+?)(?:\.py)?(?: (.*))?$",
@@ -46,7 +49,7 @@ def test_the_readme_lists_every_benchmark() -> None:
 
 
 def test_the_manual_cites_every_benchmark_and_no_other() -> None:
-    assert set(re.findall(r"benchmarks[./]([a-z_]+(?:\.(?!py\b)\w+)?)", MANUAL)) == {*NAMES}
+    assert set(re.findall(r"benchmarks[./](?!md\b)([a-z_]+(?:\.(?!py\b)\w+)?)", MANUAL)) == {*NAMES}
 
 
 @pytest.mark.parametrize("name", NAMES)
