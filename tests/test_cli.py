@@ -310,7 +310,7 @@ class TestMain:
         assert (result.exit_code, result.stdout.split()[0]) == (0, "coterie")
 
     def test_help_lists_every_command_in_its_section(self) -> None:
-        listed = re.findall(r"^([\w ]+):$|^ ([a-z]+) ", coterie("--help").stdout, re.MULTILINE)
+        listed = re.findall(r"^([\w ]+):$|^ ([a-z]+) ", coterie("--help-all").stdout, re.M)
         sections = cli.COMMANDS_BY_SECTION.items()
         expected = [word for section, names in sections for word in (section, *names)]
         assert ["".join(each) for each in listed] == [*expected, "Options"]

@@ -68,7 +68,8 @@ def strings(node: ast.AST, with_docstrings: bool) -> Iterator[tuple[int, str]]:
 def options_by_command() -> dict[str, set[str]]:
     def options(command) -> set[str]:
         own = {name for param in command.params for name in (*param.opts, *param.secondary_opts)}
-        return own.union(["--help"], *map(options, getattr(command, "commands", {}).values()))
+        inner = getattr(command, "commands", {}).values()
+        return own.union(["--help", "--help-all"], *map(options, inner))
 
     program = typer.main.get_command(app)
     return {"": options(program)} | {name: options(each) for name, each in program.commands.items()}

@@ -115,11 +115,11 @@ def test_both_spellings_work_and_one_is_shown(names, shown, hidden):
     commands = typer.main.get_command(app).commands
     for name in names.split():
         assert [shown, hidden] in [each.opts for each in commands[name].params]
-        assert {shown, hidden} & {*command(f"{name} --help").split()} == {shown}
+        assert {shown, hidden} & {*command(f"{name} --help-all").split()} == {shown}
 
 
 def test_engine_has_its_own_line():
-    assert "--engine local|ray" in command("train --help")
+    assert "--engine local|ray" in command("train --help-all")
 
 
 @pytest.mark.cold

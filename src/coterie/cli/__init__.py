@@ -34,7 +34,8 @@ app = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode="markdown",
     pretty_exceptions_enable=False,  # Typer's tracebacks would print the user's values.
-    epilog="Run `coterie COMMAND --help` for the options of a command. "
+    epilog="Run `coterie COMMAND --help` to see a command's options, and\n"
+    "`coterie --help-all` to see what every command does.\n"
     f"The manual is in `{init.shipped_folder('docs')}`.",
 )
 

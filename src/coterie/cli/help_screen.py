@@ -1,19 +1,30 @@
-"""Prints the help of a command. Typer's own help shows Python types, and cannot order options."""
+"""Prints the help of a command. Typer's own help shows Python types, and cannot order options.
+
+`--help` shows the everyday commands and options, and `--help-all` shows all of them.
+"""
 
 from __future__ import annotations
 
+import functools
 import inspect
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from pathlib import PurePath
 from textwrap import dedent, indent
 from typing import Any
 
+import typer
 from typer.core import TyperCommand, TyperGroup
 
-from coterie.cli.help_sections import SECTIONS, group_options
+from coterie.cli.help_sections import (
+    COMMANDS_BY_SECTION,
+    EVERYDAY,
+    EVERYDAY_COMMANDS,
+    group_options,
+)
 from coterie.cli.option_groups import SYNONYMS
 
+ARGUMENTS = "Arguments"
 MAX_TERM_COLUMNS = 31  # The two forms of a switch must fit on one line.
 Rows = list[tuple[str, str]]  # what users type, and its description in Markdown
 
@@ -23,6 +34,9 @@ class Command(TyperCommand):
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         _print_help(ctx)
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        return [*super().get_params(ctx), _help_all_option()]
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         return ["[OPTIONS]", *(_usage(each) for each in self.params if _is_argument(each))]
@@ -34,15 +48,35 @@ class Group(TyperGroup):
     def format_help(self, ctx: Any, formatter: Any) -> None:
         _print_help(ctx)
 
-    def list_commands(self, ctx: Any) -> list[str]:
-        return [name for name in {**SECTIONS, **self.commands} if name in self.commands]
+    def get_params(self, ctx: Any) -> list[Any]:
+        return [*super().get_params(ctx), _help_all_option()]
+
+
+@functools.cache
+def _help_all_option() -> Any:
+    """Return the option `--help-all`. Typer's public API builds options only from signatures."""
+
+    def show(context: typer.Context, is_wanted: bool) -> None:
+        if is_wanted and not context.resilient_parsing:
+            _print_help(context, shows_all=True)
+            raise typer.Exit
+
+    option = typer.Option(
+        False, "--help-all", callback=show, is_eager=True, expose_value=False, help="Show all help."
+    )
+
+    def declare(help_all: bool = option) -> None: ...
+
+    app = typer.Typer(add_completion=False)
+    app.command()(declare)
+    return typer.main.get_command(app).params[0]
 
 
 def parameter_sections(command: str, parameters: Sequence[Any]) -> dict[str, list[Any]]:
     """Return a command's visible arguments and options by section."""
     shown = [row for each in parameters if not each.hidden for row in _as_shown(each)]
     options = {each.opts[0]: each for each in shown if not _is_argument(each)}
-    sections = {"Arguments": [each for each in shown if _is_argument(each)]} | {
+    sections = {ARGUMENTS: [each for each in shown if _is_argument(each)]} | {
         title: [options[name] for name in names]
         for title, names in group_options(command, [*options]).items()
     }
@@ -98,28 +132,37 @@ def _command_names(ctx: Any) -> Iterator[str]:
         yield from (*_command_names(ctx.parent), ctx.info_name)
 
 
-def _sections(ctx: Any) -> dict[str, Rows]:
-    command = ctx.command
-    sections = dict[str, Rows]()
-    parameters = parameter_sections(" ".join(_command_names(ctx)), command.get_params(ctx))
-    for name in command.list_commands(ctx) if isinstance(command, Group) else ():
-        if not (subcommand := command.commands[name]).hidden:
-            summary = (subcommand.help or "").partition("\n\n")[0]
-            sections.setdefault(SECTIONS.get(name, "Commands"), []).append((name, summary))
-    for title, found in parameters.items():
-        sections[title] = [(parameter_term(each), _description(each)) for each in found]
-    return sections
+def _summaries(group: Any, names: Iterable[str]) -> Rows:
+    commands = {name: group.commands[name] for name in names}
+    return [
+        (name, (each.help or "").partition("\n\n")[0])
+        for name, each in commands.items()
+        if not each.hidden
+    ]
 
 
-def _print_help(ctx: Any) -> None:
+def _command_sections(ctx: Any, shows_all: bool) -> dict[str, Rows]:
+    group = ctx.command
+    if not isinstance(group, Group):
+        return {}
+    if ctx.parent is not None:
+        return {"Commands": _summaries(group, group.commands)}
+    if shows_all:
+        return {title: _summaries(group, names) for title, names in COMMANDS_BY_SECTION.items()}
+    others = [
+        (title, ", ".join(name for name in names if name not in EVERYDAY_COMMANDS))
+        for title, names in COMMANDS_BY_SECTION.items()
+    ]
+    return {"Commands": _summaries(group, EVERYDAY_COMMANDS), "More commands": others}
+
+
+def _print_help(ctx: Any, shows_all: bool = False) -> None:
     from rich.console import Console
     from rich.markdown import Markdown
-    from rich.table import Table
     from rich.text import Text
     from rich.theme import Theme
 
     console = Console(theme=Theme({"markdown.code": "cyan"}))
-    sections = _sections(ctx)
     console.print(Text(ctx.command.get_usage(ctx), style="bold"))
     for paragraph in inspect.cleandoc(ctx.command.help or "").split("\n\n"):
         console.print()
@@ -127,7 +170,26 @@ def _print_help(ctx: Any) -> None:
             console.print(Text(indent(dedent(paragraph), "    ")), soft_wrap=True)
         else:
             console.print(Markdown(paragraph))
-    width = max(len(term) for rows in sections.values() for term, _ in rows)
+    _print_sections(console, _command_sections(ctx, shows_all))
+    parameters = parameter_sections(" ".join(_command_names(ctx)), ctx.command.params)
+    shown = {
+        title: [(parameter_term(each), _description(each)) for each in found]
+        for title, found in parameters.items()
+        if shows_all or title in (ARGUMENTS, EVERYDAY)
+    }
+    _print_sections(console, shown)
+    if omitted := sum(len(parameters[title]) for title in parameters.keys() - shown.keys()):
+        console.print(Text(f"\nRun `{ctx.command_path} --help-all` to see {omitted} more options."))
+    if ctx.command.epilog:
+        console.print(Text(f"\n{ctx.command.epilog}"), soft_wrap=True)
+
+
+def _print_sections(console: Any, sections: dict[str, Rows]) -> None:
+    from rich.markdown import Markdown
+    from rich.table import Table
+    from rich.text import Text
+
+    width = max((len(term) for rows in sections.values() for term, _ in rows), default=0)
     for title, rows in sections.items():
         table = Table(box=None, show_header=False)
         table.add_column(style="bold cyan", width=min(width, MAX_TERM_COLUMNS), overflow="fold")
@@ -135,5 +197,3 @@ def _print_help(ctx: Any) -> None:
         for term, description in rows:
             table.add_row(Text(term), Markdown(description))
         console.print(Text(f"\n{title}:", style="bold"), table)
-    if ctx.command.epilog:
-        console.print(Text(f"\n{ctx.command.epilog}"), soft_wrap=True)

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-# The commands of each section of `coterie --help`, in the order in which they are listed.
+# `coterie --help` describes these commands, and only names the others.
+EVERYDAY_COMMANDS = (
+    *("demo", "run", "finetune", "train", "join", "pool"),
+    *("submit", "queue", "runs", "predict", "serve", "doctor"),
+)
 COMMANDS_BY_SECTION = {
-    "Train": ("demo", "init", "train", "finetune", "run", "stop", "resume", "examples"),
-    "Use a trained model": ("predict", "chat", "serve", "export", "evaluate"),
-    "Inspect runs": (
+    "Training": ("demo", "init", "train", "finetune", "run", "stop", "resume", "examples"),
+    "Inference": ("predict", "chat", "serve", "export", "evaluate"),
+    "Runs": (
         "runs",
         "dashboard",
         "top",
@@ -20,12 +24,11 @@ COMMANDS_BY_SECTION = {
         "graph",
         "privacy",
     ),
-    "Train on several machines": ("up", "join", "pause", "pairings", "federate", "doctor", "cache"),
-    "Queue jobs": ("pool", "submit", "queue", "trials", "wait", "cancel", "priority"),
-    "Plan a cluster": ("plan", "simulate", "place"),
-    "Deploy and configure": ("deploy", "keys", "health", "schema"),
+    "Machines": ("up", "join", "pause", "pairings", "federate", "doctor", "cache"),
+    "Queue": ("pool", "submit", "queue", "trials", "wait", "cancel", "priority"),
+    "Planning": ("plan", "simulate", "place"),
+    "Deployment": ("deploy", "keys", "health", "schema"),
 }
-SECTIONS = {name: section for section, names in COMMANDS_BY_SECTION.items() for name in names}
 
 EVERYDAY = "Options"
 OTHERS = "More options"
@@ -34,7 +37,7 @@ _TRAINING = {
     "speeds",
     "Other machines": "invite listen share-data keep-samples backup-on no-encrypt key-minutes keys",
     "Ray": "engine ray-address input env secret",
-    "Resuming": "resume resume-from continue",
+    "Earlier runs": "resume resume-from continue from",
 }
 _DATA = (
     "label ignore objective missing date-order encoding model validation split-by-time "
@@ -44,49 +47,48 @@ _LOADING = {"Loading the model": "step device model use"}
 _LARGE = {"Large models": "agents memory stages bits context"}
 _MACHINES = {"Several machines": "agents invite listen keys engine ray-address"}
 _SPECULATION = {"Speculative decoding": "speculation draft"}
-_OUTPUT = {"Output": "dashboard runs json plain help"}
+_OUTPUT = {"Output": "dashboard runs json plain"}
 
-# An option is in the first section that names it. Commands with few options have one section.
+# An option is in the first section that names it. `--help` shows only the section EVERYDAY, which
+# is the only one of a command that is not listed here.
 OPTION_SECTIONS = {
     "train": {
-        EVERYDAY: "epochs agents device invite resume from name set dry-run",
+        EVERYDAY: "label model forecast epochs name agents invite resume set dry-run",
         "Training": "steps batch lr seed",
         "Tables and images": _DATA,
         **_TRAINING,
     },
     "finetune": {
-        EVERYDAY: "name epochs lora bits agents invite resume from dry-run",
-        "Training": "steps batch lr full full-modules max-length seed compare trust-remote-code "
-        "set",
-        "Data": "validation encoding columns label objective keep ignore system-prompt "
-        "template-option",
-        "Rewards and teachers": "reward tool teacher teacher-bits group-size max-new-tokens "
+        EVERYDAY: "name epochs lr bits label reward stages invite resume dry-run",
+        "Training": "steps batch lora full full-modules max-length seed compare "
+        "trust-remote-code set",
+        "Data": "validation encoding columns objective keep ignore system-prompt template-option",
+        "Rewards and teachers": "tool teacher teacher-bits group-size max-new-tokens "
         "temperature kl-penalty skip-cut-off",
         "Federated learning": "guests rounds",
         "Calls of rewards and tools": "reward-weight call-timeout call-threads",
         **_TRAINING,
     },
     "run": {
-        EVERYDAY: "agents invite exact resume from name epochs alone set",
-        "Training": "seed",
-        "Files and variables for other machines": "input env secret",
+        EVERYDAY: "invite agents device exact input env secret name resume set",
+        "Training": "epochs seed alone",
         **_TRAINING,
     },
     "up": {
-        EVERYDAY: "wait listen ship agents resume from name epochs set",
+        EVERYDAY: "wait listen ship agents resume name epochs set",
         "Training": "seed",
         **_TRAINING,
     },
-    "federate": {EVERYDAY: "simulate device invite resume from set", **_TRAINING},
+    "federate": {EVERYDAY: "simulate device invite resume set", **_TRAINING},
     "join": {
-        EVERYDAY: "at key accept-code name stay wait",
-        "This machine": "device all-gpus memory threads yield-above pause-when root allow only",
-        "Federated learning": "data yes edge",
+        EVERYDAY: "accept-code name stay device all-gpus memory at key data",
+        "This machine": "wait threads yield-above pause-when root allow only",
+        "Federated learning": "yes edge",
     },
     "submit": {
-        EVERYDAY: "priority name after min-devices max-devices resumable time-limit",
-        "Other machines": "on input env secret remember",
-        "Sweeps": "sweep trials best score-file",
+        EVERYDAY: "name priority after time-limit input env secret sweep",
+        "Scheduling": "min-devices max-devices resumable on remember",
+        "Sweeps": "trials best score-file",
     },
     "pool add": {
         EVERYDAY: "name python folder env",
@@ -94,37 +96,38 @@ OPTION_SECTIONS = {
         "Rented machines": "rented when-idle idle-minutes",
     },
     "init": {
-        EVERYDAY: "kind task set schema",
+        EVERYDAY: "kind task label model set schema",
         "Tables and images": _DATA,
     },
     "predict": {
-        EVERYDAY: "out id outputs probabilities resume max-errors encoding",
-        "Language models": "max-new-tokens temperature top-p seed schema bits memory stages",
+        EVERYDAY: "out id outputs probabilities max-new-tokens max-errors encoding device invite "
+        "resume",
+        "Language models": "temperature top-p seed schema bits memory stages",
         **_MACHINES,
         **_LOADING,
     },
-    "export": {EVERYDAY: "to out merge", **_LOADING},
+    "export": {EVERYDAY: "to out merge step", **_LOADING},
     "evaluate": {
-        EVERYDAY: "label encoding task",
-        "Language models": "reward tool max-new-tokens loss columns ignore out",
-        "Policies": "episodes render seed",
+        EVERYDAY: "label encoding task reward episodes step device",
+        "Language models": "tool max-new-tokens loss columns ignore out",
+        "Policies": "render seed",
         **_MACHINES,
         **_LOADING,
     },
     "chat": {
-        EVERYDAY: "image document system-prompt temperature max-new-tokens seed",
+        EVERYDAY: "image document system-prompt temperature max-new-tokens seed bits device",
         **_LOADING,
         **_LARGE,
         **_SPECULATION,
     },
     "serve": {
-        EVERYDAY: "port grpc-port host name replicas invite wait",
+        EVERYDAY: "port host token-file name replicas device bits stages invite",
         **_LOADING,
         **_LARGE,
         **_SPECULATION,
-        "Security": "token-file allow-origin tls-cert tls-key",
+        "Network": "grpc-port allow-origin tls-cert tls-key",
         "Limits": "max-batch max-body-mb max-wait-s",
-        "Other machines": "listen ship keys engine ray-address",
+        "Other machines": "wait listen ship keys engine ray-address",
     },
     "plan": {
         EVERYDAY: "cluster measure serve budget epsilon set",

@@ -39,8 +39,7 @@ AsJson = Annotated[
     bool,
     typer.Option(
         "--json",
-        help="Print the result, or the error, as one line of JSON on stdout. All other "
-        "output goes to stderr.",
+        help="Print the result, or the error, as one line of JSON on stdout.",
     ),
 ]
 AsLines = Annotated[
@@ -84,9 +83,8 @@ Epochs = Annotated[
     float | None,
     typer.Option(
         metavar="N",
-        help="Stop after N epochs in total, including those before a resume. This sets "
-        "`until.epochs`. The job's other limits still apply, and the first one reached ends "
-        "the run.",
+        help="Stop after N epochs, including those before a resume. The job's other limits "
+        "still apply.",
     ),
 ]
 EngineOverrides = Annotated[

@@ -14,6 +14,8 @@ from coterie.errors import JobError
 from coterie.launch.deployed_program import describe_program
 from coterie.runs.checkpoints.stored_weights import normalize_step
 
+HELP_OPTIONS = ("--help", "--help-all")
+
 
 def this_program(root_command: Any) -> Program:
     """Describe the commands, Ray Serve arguments and open routes that this version accepts."""
@@ -25,12 +27,14 @@ def parse_command(command: Any, words: Sequence[str]) -> dict[str, Any]:
     # Never parse a group's options, since parsing alone prints help or installs completion.
     while inner := getattr(command, "commands", None):
         name, *words = words or [""]
-        if name in ("--help", "--version") or (name not in inner and _runs_alone(command, name)):
+        if name in (*HELP_OPTIONS, "--version") or (
+            name not in inner and _runs_alone(command, name)
+        ):
             return {}
         if name not in inner:
             raise JobError(unknown("a command of Coterie", name, inner, "See coterie --help."))
         command = inner[name]
-    if "--help" in words:
+    if any(word in HELP_OPTIONS for word in words):
         return {}
     try:
         options: dict[str, Any] = command.make_context(command.name, list(words)).params

@@ -114,8 +114,8 @@ class LendOptions(GuestOptions):
         bool,
         typer.Option(
             "--stay",
-            help="Work for the owner's pool and later runs that invite, with the same options. "
-            "Without a code, use the stored pairings.",
+            help="Keep working for the owner's pool and later runs. Without a code, use the "
+            "stored pairings.",
         ),
     ] = False
     yield_above: YieldAbove = YIELD_ABOVE

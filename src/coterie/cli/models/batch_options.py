@@ -45,9 +45,10 @@ class PredictOptions(BatchOptions, PredictSettings):
     probabilities: Annotated[
         bool, Option("--probabilities", help="Add the probability of every class.")
     ] = False
-    resume: Annotated[bool, Option("--resume", help="Keep the rows that are finished.")] = False
+    resume: Annotated[bool, Option("--resume", help="Continue an interrupted `--out`.")] = False
     max_errors: Annotated[
-        int, Option(metavar="N", min=0, help="Give up to N bad rows an `error`, and continue.")
+        int,
+        Option(metavar="N", min=0, help="Continue after up to N bad rows, which get an `error`."),
     ] = 0
     max_tokens: Annotated[
         int | None,

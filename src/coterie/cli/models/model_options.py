@@ -15,7 +15,7 @@ Source = Annotated[
     str,
     typer.Argument(
         metavar="RUN",
-        help="The name or folder of a run, or a file or folder with weights.",
+        help="A run's name or folder, a model on the Hub, or a file or folder with weights.",
         autocompletion=complete_run,
     ),
 ]
@@ -24,8 +24,8 @@ Sources = Annotated[
     list[str],
     typer.Argument(
         metavar="RUN...",
-        help="The name or folder of a run, or a file or folder with weights. Several must be LoRA "
-        "adapters of one base model, or that model itself.",
+        help="A run's name or folder, a model on the Hub, or a file or folder with weights. "
+        "Several must be LoRA adapters of one base model, or that model itself.",
         autocompletion=complete_run,
     ),
 ]

@@ -23,10 +23,9 @@ InputFiles = Annotated[
     list[Path] | None,
     typer.Argument(
         metavar="FILE",
-        help="The inputs: .npy, .npz, .csv, .xlsx, .parquet, .json, .jsonl or .txt files, "
-        "which may be compressed, a dataset on the Hub, images, "
-        "or a folder of images. Defaults to ten samples of the run's test set. A forecast "
-        "continues the series in these files, or else those of its training data.",
+        help="CSV, Excel, Parquet, JSON, JSONL, text or NumPy files, a dataset on the Hub, or "
+        "images. Defaults to ten samples of the run's test set, or to the series that a forecast "
+        "was trained on.",
     ),
 ]
 

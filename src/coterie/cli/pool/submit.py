@@ -122,8 +122,8 @@ class SubmitOptions:
         typer.Option(
             "--input",
             metavar="PATH",
-            help="A file or folder that the job reads, and that other machines may receive. `.` is "
-            "the whole project. Can be repeated.",
+            help="A file or folder that the job reads, and that other machines may receive. A dot "
+            "stands for the whole project. Can be repeated.",
         ),
     ] = None
     env: Annotated[
@@ -164,8 +164,8 @@ class SubmitOptions:
         str | None,
         typer.Option(
             metavar="TIME",
-            help="End the job as failed once it has run for this time, such as `45m` or `2h`. It "
-            "saves first if it can. Each trial of a sweep has this time.",
+            help="End the job, or each trial of a sweep, as failed after this time, such as `45m` "
+            "or `2h`. It saves first if it can.",
         ),
     ] = None
 

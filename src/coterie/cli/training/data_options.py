@@ -63,9 +63,8 @@ class DataOptions(DataSettings):
         str,
         typer.Option(
             metavar="NAME",
-            help="The Hub ID or folder of a model to fine-tune: an encoder such as BERT for the "
-            "texts of a table, or a transformers or timm model for images. For images, it can also "
-            "be your own `module:function`. The default is a small network.",
+            help="The Hub ID or folder of a text encoder or an image model to fine-tune, or your "
+            "own `module:function` for images. Defaults to a small network.",
         ),
     ] = ""
     validation: Annotated[

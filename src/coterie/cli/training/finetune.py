@@ -276,22 +276,21 @@ def finetune(
     as_json: AsJson = False,
     as_lines: AsLines = False,
 ) -> None:
-    """Fine-tune a language model, a classifier, a translator or a detector.
+    """Fine-tune a language model, classifier, translator or detector.
 
     Records may hold `messages`, ShareGPT's `conversations`, Alpaca's `instruction` and `output`,
     `prompt` and `completion`, `question` and `answer`, or `text`. Records with `chosen` and
     `rejected` are trained with DPO. With `--reward` or `--teacher`, the model responds to the
-    records' prompts itself. The command writes the job file NAME.yaml and trains it. For a gated
+    records' prompts itself. An encoder or an encoder-decoder learns a `--label` for each text, and
+    a detector learns from a folder in COCO's format.
+
+    The command writes the job file NAME.yaml, which shows the defaults, and trains it. For a gated
     model, set the variable `HF_TOKEN`.
 
-    An encoder or an encoder-decoder learns a `--label` for each text, and a detector learns from a
-    folder in COCO's format. They train all their weights, and their job files show their defaults.
-
-        coterie finetune google-t5/t5-small pairs.csv --label german
-        coterie finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl --name support
+        coterie finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
         coterie finetune models/base faq.csv --full --epochs 2
         coterie finetune models/base problems.jsonl --reward number
-        coterie finetune models/base --guests north,south --invite
+        coterie finetune google-t5/t5-small pairs.csv --label german
     """
     data = data or []
     with command_output(as_json) as write_output, timing_command(), ExitStack() as stack:

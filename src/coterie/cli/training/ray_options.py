@@ -22,8 +22,8 @@ class RayOptions:
         list[str] | None,
         typer.Option(
             metavar="PATH",
-            help="A file or folder that Ray's nodes or a script's invited machines may receive. "
-            "`.` is the whole project. Can be repeated.",
+            help="Let a script's invited machines, or Ray's nodes, receive this file or folder. "
+            "A dot stands for the whole project. Can be repeated.",
         ),
     ] = None
     env: Annotated[
