@@ -330,6 +330,12 @@ def test_a_strategy_that_needs_more_members_is_refused(strategy, needed):
         decide(world, MIDDLE, 1, "start", (parse(strategy),))
 
 
+@pytest.mark.parametrize("strategy", ['pipeline(8, ("1", "2"))', "trimmed-mean(8, 1)"])
+def test_a_refusal_counts_all_agents_even_if_fewer_would_be_faster(strategy):
+    with pytest.raises(JobError, match="needs 3 agents, but has 2"):
+        decide(mesh(unequal(2), 1e3), MIDDLE, 1, "start", (parse(strategy),))
+
+
 def kinds_of_many(*kinds: tuple[str, int, float, float]) -> Cluster:
     """Machines by (name, count, ms a sample, Mbit/s of the uplink)."""
     machines = [

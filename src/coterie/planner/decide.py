@@ -99,7 +99,9 @@ def decide(
         priced = suitable
     feasible = [each for each in priced if not each.option.refused]
     if not feasible:
-        best = highest_goodput(priced)
+        # A smaller set of agents may be faster, but its refusal would only say that it is small.
+        max_members = max(len(each.members) for each in priced)
+        best = highest_goodput([each for each in priced if len(each.members) == max_members])
         raise JobError(
             f"No strategy fits these devices: {best.option.strategy} {best.option.refused}. "
             f"{best.remedy}"
