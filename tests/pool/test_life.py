@@ -1,8 +1,10 @@
 """Stopping, resuming, chaining, reporting and removing jobs."""
 
 import json
+import re
 import shutil
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,6 +16,7 @@ from coterie.cli import app
 from coterie.pool import hosting, job_process, notify
 from coterie.pool.loop import SILENCE_S
 from coterie.pool.queue import Queue
+from coterie.runs.folder.run_lock import exclusive_use
 from tests.support.paused_pool import until
 from tests.support.virtual_pool import VirtualPool
 
@@ -282,6 +285,19 @@ def test_a_real_chain_is_retried_and_notified_across_a_kill(queue, desk, tmp_pat
 
 
 @pytest.mark.processes
+@pytest.mark.parametrize(
+    ("stopped", "named"), [("net", ["serve-net", "serve-net-2"]), ("serve-net", ["serve-net-2"])]
+)
+def test_stop_names_every_server_of_the_model_that_continues(queue, desk, stopped, named):
+    for name in ("net", "serve-net", "serve-net-2", "serve-net-3", "serve-network"):
+        (desk.runs / name).mkdir(parents=True)
+        (desk.runs / name / "events.jsonl").touch()
+    with ExitStack() as stack:
+        for name in (*named, "serve-network"):
+            stack.enter_context(exclusive_use(desk.runs / name))
+        assert re.findall(r"Use: coterie stop (\S+)", command(f"stop {stopped}")) == named
+
+
 @pytest.mark.slow
 def test_a_direct_run_and_its_server_stop_and_resume(queue, desk):
     training = desk.start("train", desk.job(agents=None, until={"epochs": 10**6}))

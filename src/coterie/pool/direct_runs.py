@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -38,6 +40,14 @@ def stop_run(folder: Path) -> str:
             send_signal(user["pid"], signal.SIGTERM)
         time.sleep(POLL_S)
     return f"{folder.name} has stopped."
+
+
+def running_servers(names: Iterable[str], runs: Path) -> list[str]:
+    """Return the running servers of these runs, and those that are numbered after these servers."""
+    models = "|".join(re.escape(name.removeprefix("serve-")) for name in names)
+    folders = sorted(runs.glob("serve-*"))
+    pattern = re.compile(rf"serve-({models})(-\d+)?")
+    return [each.name for each in folders if pattern.fullmatch(each.name) and find_user(each)]
 
 
 def _has_lock(pid: int, folder: Path) -> bool:

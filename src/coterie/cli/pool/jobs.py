@@ -133,11 +133,10 @@ def stop(names: Names, runs: RunsFolder = DEFAULT_RUNS_FOLDER, as_json: AsJson =
     """
     with command_output(as_json) as write_output:
         from coterie.pool import control
-        from coterie.pool.direct_runs import stop_run
+        from coterie.pool.direct_runs import running_servers, stop_run
         from coterie.pool.overview import job_lines, job_row
         from coterie.pool.queue import Queue
         from coterie.pool.waiting import wait_for
-        from coterie.runs.folder.run_lock import find_user
 
         jobs = Queue()
         entries, folders = _resolve(jobs, names, runs)
@@ -146,9 +145,8 @@ def stop(names: Names, runs: RunsFolder = DEFAULT_RUNS_FOLDER, as_json: AsJson =
             wait_for(jobs, lambda: [each for each in jobs.existing(ids) if each.is_held])
         rows = [job_row(each) for each in jobs.existing(ids)]
         lines = [*job_lines(rows), *map(stop_run, folders)]
-        for name in names:
-            if find_user(runs / f"serve-{name}"):
-                lines.append(f"The server of {name} continues. Use: coterie stop serve-{name}")
+        for server in running_servers(names, runs):
+            lines.append(f"The server {server} continues. Use: coterie stop {server}")
         write_output({"jobs": rows, "runs": [*map(str, folders)]}, lines)
 
 
