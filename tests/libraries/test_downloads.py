@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import operator
 import shutil
 import socket
 import ssl
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,6 +20,7 @@ from coterie.data.pretrained.base_model import PINNED, hub_commit
 from coterie.data.pretrained.chat_settings import stop_token_ids
 from coterie.data.pretrained.hub import repository
 from coterie.data.pretrained.hub.failures import DownloadError, classify
+from coterie.data.pretrained.hub.parallel import in_parallel
 from coterie.data.pretrained.model_files import download_file
 from coterie.data.pretrained.weights_hub import HubFile, hub_files
 from coterie.data.pretrained.whole_model import load_model
@@ -60,6 +63,34 @@ def test_a_file_arrives_despite_short_failures(hub, monkeypatch, faults, has_lin
     hub.faults = {method: [*each] for method, each in faults.items()}
     assert download() == CONTENT
     assert not any(hub.faults.values())
+
+
+@pytest.mark.parametrize("is_abandoned", [True, False])
+def test_only_a_download_that_is_still_awaited_reports_its_retries(hub, caplog, is_abandoned):
+    hub.faults["GET"] = ["cut"]
+    has_started, may_download, has_ended = (threading.Event() for _ in range(3))
+
+    def download_later():
+        has_started.set()
+        may_download.wait()
+        try:
+            download_file("org/base", None, "m.gguf")
+        finally:
+            has_ended.set()
+
+    def fail():
+        has_started.wait()
+        raise JobError("Another file has failed.")
+
+    if is_abandoned:
+        with pytest.raises(JobError):
+            in_parallel(operator.call, [download_later, fail])
+        may_download.set()
+    else:
+        in_parallel(operator.call, [download_later, may_download.set])
+    has_ended.wait()
+    assert not hub.faults["GET"]
+    assert caplog.text.count("Trying to resume") == (0 if is_abandoned else 1)
 
 
 def test_a_range_continues_where_its_response_broke_off(hub):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 
 NUM_THREADS = 4
+RETRY_LOGGERS = ("huggingface_hub.file_download", "huggingface_hub.utils._http")
 
 
 def in_parallel[Item, Result](
@@ -34,13 +36,25 @@ def in_parallel[Item, Result](
 
     for index in range(len(items) + NUM_THREADS):
         waiting.put(index)
-    for _ in items[:NUM_THREADS]:
-        threading.Thread(target=work, name="download", daemon=True).start()
+    threads = [
+        threading.Thread(target=work, name="download", daemon=True) for _ in items[:NUM_THREADS]
+    ]
     try:
+        for thread in threads:
+            thread.start()
         while len(results) < len(items):
             with suppress(Empty):  # On Windows, Ctrl-C does not interrupt an endless wait.
                 if error := finished.get(timeout=0.5):
                     raise error
+    except BaseException:
+        _silence(threads)
+        raise
     finally:
         is_over.set()
     return [results[index] for index in range(len(items))]
+
+
+def _silence(abandoned: Sequence[threading.Thread]) -> None:
+    """Hide the retries of these threads, whose connections the library closes when we exit."""
+    for name in RETRY_LOGGERS:
+        logging.getLogger(name).addFilter(lambda _: threading.current_thread() not in abandoned)
