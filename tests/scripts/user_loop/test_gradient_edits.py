@@ -104,6 +104,45 @@ def test_other_gradients_may_be_edited_after_clipping():
     assert_exact(train, may_cut=False)
 
 
+class Experts(torch.nn.Module):
+    """Sends each sample to one of its layers, so that an agent's samples leave some unused."""
+
+    def __init__(self):
+        super().__init__()
+        self.experts = torch.nn.ModuleList(make_model() for _ in range(4))
+
+    def forward(self, inputs):
+        return torch.stack([self.experts[row[:4].argmax()](row) for row in inputs])
+
+
+def clipping_experts(select, accumulate):
+    def train(me):
+        model = Experts()
+        loader = DataLoader(TensorDataset(*make_samples(NUM_SAMPLES)), STEP_SIZE // accumulate)
+        model, optimizer, loader = (me or SingleAgent()).prepare(
+            model, torch.optim.SGD(model.parameters(), 0.2), loader, accumulate=accumulate
+        )
+        for number, (x, y) in enumerate(loader, start=1):
+            (F.mse_loss(model(x), y) / accumulate).backward()
+            if number % accumulate == 0 or number == len(loader):
+                torch.nn.utils.clip_grad_norm_(filter(select, model.parameters()), 0.1)
+                optimizer.step()
+                optimizer.zero_grad()
+        return weights_of(model)
+
+    return train
+
+
+@pytest.mark.parametrize("accumulate", [1, 3])
+def test_a_step_is_not_divided_if_agents_would_clip_different_parameters(accumulate):
+    with pytest.raises(JobError, match="would not be exact"):  # A real run restarts here.
+        run_shared(clipping_experts(lambda p: p.grad is not None, accumulate), exact=False)
+
+
+def test_unused_parameters_may_be_clipped_in_a_divided_step():
+    assert_exact(clipping_experts(lambda p: p.requires_grad, 1), may_cut=True, exact=False)
+
+
 def test_a_hook_that_runs_after_accumulation_counts_as_an_edit():
     parameter = torch.nn.Parameter(torch.ones(2))
     parameter.register_post_accumulate_grad_hook(lambda each: None)

@@ -556,11 +556,22 @@ class ScriptLoop(StepSupply):
         """Defer clipping until the gradients are combined. Return False for unshared parameters."""
         own_ids = {id(p) for p in self._parameters}
         is_shared = any(id(p) in own_ids for p in parameters)
+        if (is_shared or not parameters) and not self._is_discarding:
+            self.edits.note_selection(parameters, self._candidates(parameters))
         if is_shared and not self._is_discarding:
             self._clips.append(clip)
             if self.accumulate == 1 or self.open_step is None:  # otherwise it is always deferred
                 self.edits.note_clip(parameters)
         return is_shared
+
+    def _candidates(self, clipped: Sequence[Tensor]) -> Sequence[Tensor]:
+        """Return the parameters from which the script may have chosen those that it clips."""
+        if self.turns is None:
+            return self._parameters
+        # The optimizers of other turns have no gradients at this point.
+        ids = set(map(id, clipped))
+        groups = (group["params"] for group in self.optimizer.param_groups)
+        return [p for group in groups if not ids.isdisjoint(map(id, group)) for p in group]
 
     @contextmanager
     def discarding(self) -> Iterator[None]:

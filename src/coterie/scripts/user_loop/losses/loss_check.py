@@ -72,7 +72,8 @@ WHOLE_ADVICE = (
 )
 EDITED_ADVICE = (
     f"One agent computes each step, because {EDITED}. For more parallelism, add penalties to the "
-    "loss, and clip only once in each step, with `clip_grad_norm_` or `clip_grad_value_`."
+    "loss, and clip once in each step, by passing all of `model.parameters()` to "
+    "`clip_grad_norm_` or `clip_grad_value_`."
 )
 READ_ADVICE = (
     f"One agent computes each step, because {READ}. For more parallelism, read them only after "
@@ -203,10 +204,13 @@ class LossCheck:
         edits.forget()
         if is_shared and self._is_declared and edits.has_hooks:
             self.settings.warn(HOOK_WARNING)
+        is_part = is_shared or bool(self.calls and self.calls.has_divided)
+        edits.has_edits |= edits.has_own_selection and is_part
+        edits.has_own_selection = False
         if (edits.has_edits and self.settings.is_exact) or (edits.reads and edits.reads.has_read):
             self.refuse(EDITED)
             self.problem = EDITED if edits.has_edits else READ
-            if is_shared or (self.calls and self.calls.has_divided):
+            if is_part:
                 self._request_restart(self._division(1), "`--agents 1`")
 
     def _restart_whole(self) -> NoReturn:

@@ -68,6 +68,7 @@ class GradientWatch:
         self._clipped: set[int] = set()  # the parameters whose clipping was deferred
         self.has_edits = False
         self.has_hooks = False
+        self.has_own_selection = False  # whether other agents may clip other parameters this step
         self.reads: ReadWatch | None = None  # if the script's figures must be those of one machine
 
     def note_hooks(self) -> None:
@@ -102,6 +103,14 @@ class GradientWatch:
         """Note that clipping was deferred, so that a later edit would take effect before it."""
         self.compare()
         self._clipped.update(map(id, parameters))
+
+    def note_selection(self, clipped: Sequence[Tensor], candidates: Sequence[Tensor]) -> None:
+        """Note if the script may have chosen the parameters to clip by their gradients.
+
+        A parameter that this agent's samples did not use may get a gradient from another agent.
+        """
+        if all(p.grad is not None for p in clipped):
+            self.has_own_selection |= any(p.requires_grad and p.grad is None for p in candidates)
 
     def compare(self) -> None:
         """Look for edits, and raise JobError for one that follows deferred clipping."""
