@@ -261,6 +261,15 @@ def test_the_changelog_has_this_version() -> None:
     assert newest[1] == ("Unreleased" if ".dev" in version else version)
 
 
+def test_every_release_groups_its_entries() -> None:
+    groups = ["Added", "Changed", "Fixed", "Security", "Upgrading", "Privacy ledgers before 0.17"]
+    for path in (ROOT / "CHANGELOG.md", *(ROOT / "changelogs").glob("*.md")):
+        for release in path.read_text("utf-8").split("\n## ")[1:]:
+            headings = re.findall(r"^### (.+)", release, re.MULTILINE)
+            assert headings == [group for group in groups if group in headings]
+            assert "\n- " not in release.partition("\n### ")[0]
+
+
 def test_every_core_dependency_is_pinned() -> None:
     pins = (ROOT / "constraints.txt").read_text().lower()
     names = [re.split(r"[<>=!~\[; ]", line)[0].lower() for line in project()["dependencies"]]
