@@ -70,6 +70,7 @@ class History:
         self._time_cells = table.cells(time)
         self.known = [n for n in spec.column_names if n not in (time, *self.forecast.series)]
         # A known column may explain a spike, as a promotion does.
+        # An input that is known in advance, such as a promotion, may explain an outlier.
         self._skips_outliers = self.forecast.weights is not None and not self.known
         self._has_label_R = ~np.isnan(values[spec.label])
         if not self._has_label_R.any():

@@ -34,6 +34,8 @@ def simple_forecasts(
 ) -> NDArray[np.float64]:
     """Return each sample's forecast by each of the `METHODS`. Its context must have a value.
 
+    A forecast is negative only if its context has a negative value.
+
     >>> spec = ForecastSpec(horizon=2, time="t", test_from="2024-01", validation=2, context=4)
     >>> simple_forecasts(np.arange(9.0), np.array([5]), np.array([2]), spec).round(3).tolist()
     [[5.0, 7.0, 5.0, 7.0]]

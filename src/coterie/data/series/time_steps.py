@@ -57,6 +57,8 @@ def nearest_steps(spec: ForecastSpec, steps_s: NDArray[Any], times_s: NDArray[An
 def fit_calendar(times_s: NDArray[Any]) -> dict[str, Any]:
     """Return the keys of `ForecastSpec` that describe these distinct, sorted times.
 
+    The seasons are a week, a day and a year, or only a year if the steps do not divide a day.
+
     >>> fit_calendar(np.arange(9.0) * 2 * WEEK_S)
     {'every': 14, 'unit': 'day', 'seasons': [26]}
     >>> months_s = _seconds(np.arange(24).astype("datetime64[M]"))

@@ -1,4 +1,7 @@
-"""Converts a sheet of an Excel workbook to CSV, so that both formats follow the same rules."""
+"""Converts a sheet of an Excel workbook to CSV, so that both formats follow the same rules.
+
+Hidden rows are read too, and a merged range has its value only in its first cell.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Each decoder receives one stored block in each row of `data`. A block of the K types has 256 values
 in groups of 16 or 32, and a small integer for each group, which multiplies the block's scale.
+
+The kernels multiply integers of 4 or 8 bits, so codes of other widths are widened. For example,
+Q3_K grows from 3.4 to 6 bits per weight, and Q6_K from 6.6 to 10.
 """
 
 from __future__ import annotations

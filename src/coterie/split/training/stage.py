@@ -109,6 +109,7 @@ class TrainingStage:
         self._held = _Held(description, shard, parameters, optimizer, values["recomputes"])
         self.version = values["version"]
         self.target_bytes = values["target_bytes"] if self._context.device == "cpu" else 0
+        # Reusing freed memory is faster, but the stage can then exceed its predicted peak.
         self._keeps_freed_memory = bool(self.target_bytes) and values["has_spare_memory"]
         release_freed_memory()
         platform = describe_platform(torch.device(self._context.device))

@@ -98,6 +98,7 @@ class CountParameters(SamplingParameters):
         return output_rules(tools, _tool_choice(self.tool_choice), is_parallel, schema)
 
     def _effort(self) -> str | None:
+        """Return the level of effort. `budget_tokens` only chooses a level, and is not a limit."""
         if not isinstance(effort := self.output_config.get("effort"), str | None):
             raise unsupported("output_config.effort", effort, 'Use a level such as "low".')
         match self.thinking:
