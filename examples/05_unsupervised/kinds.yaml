@@ -4,7 +4,7 @@
 #   coterie audit kinds
 #   coterie explain kinds
 #
-# For other kinds of task, see anomalies.py and docs/guides/unsupervised.md.
+# For other kinds of task, see anomalies.py and docs/tables-and-images.md.
 
 name: kinds
 

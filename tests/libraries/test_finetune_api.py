@@ -25,7 +25,7 @@ from tests.support.llm.finetuning import finetune
 datasets, pandas = map(pytest.importorskip, ("datasets", "pandas"))
 pytestmark = pytest.mark.filterwarnings("ignore:.*responses were cut off")
 
-GUIDE = Path(__file__).parents[2] / "docs/guides/language-models.md"
+GUIDE = Path(__file__).parents[2] / "docs/fine-tuning.md"
 FORMS = {
     "list": list,
     "dataset": datasets.Dataset.from_list,

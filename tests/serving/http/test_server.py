@@ -23,7 +23,7 @@ from coterie.serving.http.app import Limits
 from tests.support.asgi import SumModel
 from tests.support.http_server import BODY, PREDICT, Waiting, serving, status, wait_until
 
-PAGE = Path(__file__).parents[3] / "docs" / "guides" / "serving.md"
+PAGE = Path(__file__).parents[3] / "docs" / "serving.md"
 
 
 @pytest.fixture(autouse=True)
