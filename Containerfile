@@ -1,4 +1,4 @@
-# Coterie on processors. docs/guides/containers.md has the arguments, and how to add your code.
+# Coterie on processors. docs/clusters.md#containers has the arguments.
 ARG BASE=docker.io/library/python:3.14-slim
 
 FROM ${BASE} AS system

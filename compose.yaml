@@ -1,5 +1,5 @@
 # A coordinator, three unequal agents and the dashboard: docker compose up --build
-# JOB_FOLDER holds job.yaml with its code and data. More in docs/guides/containers.md.
+# JOB_FOLDER holds job.yaml with its code and data. More in docs/clusters.md#containers.
 name: coterie
 
 x-coterie: &coterie

@@ -17,4 +17,4 @@ optimizer: {call: coterie.tasks.reinforcement:Adam, with: {lr: 3.0e-3, eps: 1.0e
 batch: 4096
 
 until: {return: -100, minutes: 5}
-agents: {local: 3, speeds: [4, 2, 1], use_all: true}
+agents: {local: 3, speeds: [4, 2, 1]}

@@ -27,7 +27,7 @@ pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(bool(MISSING), reason=f"not installed: {', '.join(MISSING)}"),
 ]
-PAGE = Path(__file__).parents[2] / "docs" / "guides" / "ray.md"
+PAGE = Path(__file__).parents[2] / "docs" / "clusters.md"
 CONF = "spark.master local[1]\nspark.ui.enabled false\nspark.driver.host 127.0.0.1\n"
 CONF += "spark.driver.extraJavaOptions -XX:TieredStopAtLevel=1\n"  # Short jobs need no optimiser.
 NUM_EPOCHS = 20

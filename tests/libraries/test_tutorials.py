@@ -262,5 +262,5 @@ def test_reinforcement(reader):
     reader.run("coterie train", "--set until.steps=4")
     assert "over 100 episodes" in reader.run("coterie evaluate")
     assert "return:" in reader.run("python")
-    reader.run("coterie examples")
-    reader.run("coterie train", "--set 'until={steps: 2}'")
+    output = reader.run("coterie train", "--set 'until={steps: 2}'")
+    assert "agent-0, agent-1 and agent-2 train" in " ".join(output.split())

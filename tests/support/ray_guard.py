@@ -1,7 +1,7 @@
 """Skips the tests that start Ray, unless no packet can leave this network namespace.
 
 Even with usage statistics off, Ray's head queries the metadata services of clouds, and after
-`ray start` it reports to Ray's makers. See docs/guides/ray.md#outbound-connections.
+`ray start` it reports to Ray's makers. See docs/clusters.md#security.
 """
 
 from importlib.util import find_spec

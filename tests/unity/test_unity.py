@@ -16,7 +16,8 @@ pytestmark = [
     pytest.mark.skipif(not find_spec("mlagents_envs"), reason="nox -s unity runs them"),
 ]
 ROOT = Path(__file__).parents[2]
-SECTION = (ROOT / "docs/guides/environments.md").read_text("utf-8").partition("## Unity")[2]
+PAGE = (ROOT / "docs/reinforcement.md").read_text("utf-8")
+SECTION = PAGE.partition("## Unity")[2].partition("\n## ")[0]
 PARALLEL = {"unity_gym_env": "unity_parallel_env", "UnityToGymWrapper": "UnityParallelEnv"}
 
 
