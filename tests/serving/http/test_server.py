@@ -10,6 +10,7 @@ import socket
 import ssl
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -86,6 +87,18 @@ def test_a_stalled_upload_is_refused_and_its_bytes_are_released(monkeypatch):
         assert (response.status, response.headers["connection"]) == (408, "close")
         assert server._app.bodies.held_bytes == 0
         client.close()
+
+
+@pytest.mark.parametrize("sent", [b"", b"GET /livez HTTP/1.1\r\nHost: loc"])
+def test_a_client_that_never_finishes_its_headers_is_disconnected(monkeypatch, sent):
+    monkeypatch.setattr(server_module, "MAX_SILENCE_S", 0.2)
+    with (
+        serving(SumModel()) as (port, _),
+        socket.create_connection(("127.0.0.1", port), 60) as sock,
+    ):
+        sock.sendall(sent)
+        with suppress(ConnectionResetError):  # The server may have closed it before the data came.
+            assert sock.recv(1) == b""
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has TCP_USER_TIMEOUT")

@@ -13,6 +13,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 import uvicorn
+from uvicorn.protocols.http.zttp_impl import ZttpProtocol
 
 from coterie.machine.limits.file_limit import limit_silence
 from coterie.runs.folder.liveness import mark_alive
@@ -41,6 +42,24 @@ MIN_NEW_OBJECTS = 20_000  # the garbage collector's threshold
 BACKLOG = 1 << 14  # the system may allow less
 
 NO_MODEL = "The server is waiting for its model. Try again when /readyz returns 200."
+
+
+class _TimedProtocol(ZttpProtocol):
+    """Also closes a connection that falls silent before the headers of a request are complete."""
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self._await_request()
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)  # This cancels the timer.
+        self._await_request()
+
+    def _await_request(self) -> None:
+        if self.cycle is None or self.cycle.response_complete:
+            self.timeout_keep_alive_task = self.loop.call_later(
+                self.timeout_keep_alive, self.timeout_keep_alive_handler
+            )
 
 
 class _CancelWhenClientLeaves:
@@ -101,7 +120,7 @@ class Server(uvicorn.Server):
         self._grpc: GrpcServer | None = None
 
     async def serve(self, sockets: list[socket.socket] | None = None) -> None:
-        # uvicorn only times out connections that are idle after a response.
+        # uvicorn does not time out a client that has vanished or has stopped reading.
         limit_silence(self._endpoint.sock, MAX_SILENCE_S)
         if self._endpoint.grpc:
             from coterie.serving.grpc.server import GrpcServer
@@ -143,7 +162,7 @@ def _configure(app: Any, endpoint: Endpoint, **options: Any) -> uvicorn.Config:
         app,
         # httptools drops the body of a request that offers HTTP/2, as Java's client does,
         # and h11 needs nearly twice the CPU time.
-        http="zttp",
+        http=_TimedProtocol,
         ws="none",
         lifespan=options.pop("lifespan", "off"),
         log_config=None,
