@@ -26,7 +26,6 @@ from coterie.tasks.datasets.columns import row_order_checksum
 from tests.support.asgi import answer_of
 from tests.support.commands import coterie, respond
 from tests.support.grpc_calls import translate
-from tests.support.http_server import serving
 from tests.support.served_run import make_run
 
 NEW = [{"job": "Nurse", "age": None, "id": 7}, {"job": "clerk", "age": "50", "id": 8}]
@@ -127,25 +126,6 @@ def test_predict_over_grpc_returns_the_outputs_of_the_signature(folder):
     assert all(0.5 < each <= 1 for each in outputs["probability"].fp64)
     signatures = translate(app, "GetModelMetadata", model_spec=spec).metadata["signature_def"]
     assert set(outputs) == set(signatures.value.signature_def["serving_default"].outputs)
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium on PATH")
-def test_the_page_suggests_categories_and_accepts_missing_values(folder, monkeypatch):
-    monkeypatch.setattr("coterie.serving.http.server.HAND_OVER_S", 0)
-    api = pytest.importorskip("playwright.sync_api")
-    with serving(open_model("people")) as (port, _), api.sync_playwright() as playwright:
-        page = playwright.chromium.launch(executable_path=shutil.which("chromium")).new_page()
-        page.set_default_timeout(120_000)
-        page.goto(f"http://127.0.0.1:{port}")
-        page.get_by_label("job").fill("nurse")
-        assert page.locator("option").all_text_contents() == ["clerk", "nurse"]
-        page.click("text=Predict")
-        assert page.locator("td").first.text_content() == "high"
-        page.get_by_label("job").fill("nures")
-        page.click("text=Predict")
-        assert "'nures'" in page.locator("#error:not(:empty)").text_content()
 
 
 def test_a_holdout_beside_a_test_file_is_refused(folder):

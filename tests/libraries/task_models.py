@@ -1,6 +1,7 @@
-"""Tiny base models for `finetune`, which are saved as `base` in the working directory."""
+"""Tiny models for several tasks, most of which are saved as `base` in the working directory."""
 
 import json
+import string
 from pathlib import Path
 
 import torch
@@ -13,6 +14,9 @@ SIZES = {
     "num_hidden_layers": 1,
     "num_attention_heads": 2,
     "intermediate_size": 16,
+}
+SEQ2SEQ = {
+    f"{a}coder_{b}": 2 for a in ("en", "de") for b in ("layers", "attention_heads", "ffn_dim")
 }
 TEXTS = [" ".join(f"w{3 + (n + k) % 29}" for k in range(1 + n * n // 4)) for n in range(24)]
 
@@ -56,3 +60,20 @@ def yolos(box=(10, 15, 20, 30), width=40):
             ],
         }
         Path(f"coco/annotations/instances_{split}.json").write_text(json.dumps(coco))
+
+
+def whisper_parts():
+    special = [
+        f"<|{n}|>" for n in ("endoftext", "startoftranscript", "startofprev", "notimestamps")
+    ]
+    vocabulary = {token: n for n, token in enumerate([*string.ascii_lowercase, *special])}
+    ids = {f"{n}_token_id": 26 for n in ("pad", "bos", "eos")} | {"decoder_start_token_id": 27}
+    sizes = {"vocab_size": 31, "d_model": 16, "max_target_positions": 12, "init_std": 1.0}
+    model = transformers.WhisperForConditionalGeneration(
+        transformers.WhisperConfig(**SEQ2SEQ, **sizes, **ids, begin_suppress_tokens=None)
+    )
+    model.generation_config = transformers.GenerationConfig(
+        **ids, no_timestamps_token_id=29, max_new_tokens=8, suppress_tokens=[27, 28, 29]
+    )
+    tokenizer = transformers.WhisperTokenizer(vocabulary, [], extra_special_tokens=special)
+    return model, tokenizer, transformers.WhisperFeatureExtractor()

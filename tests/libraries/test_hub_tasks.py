@@ -25,15 +25,13 @@ from coterie.serving.http.app import ServingApp
 from coterie.serving.inputs import choose_preprocessing
 from coterie.serving.loading.open import open_model
 from coterie.serving.models import hub_tasks
+from tests.libraries.task_models import SEQ2SEQ, whisper_parts
 from tests.libraries.tiny_models import save_with_words, transformers
 from tests.support.image_jobs import run
 
 pd = pytest.importorskip("pandas")
 SIZES = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
 SIZES |= {"intermediate_size": 16, "initializer_range": 1.0}
-SEQ2SEQ = {
-    f"{a}coder_{b}": 2 for a in ("en", "de") for b in ("layers", "attention_heads", "ffn_dim")
-}
 TEXTS = ["w3", "w4 w5 w6", "w7 w8 w9 " * 12]
 
 
@@ -168,23 +166,6 @@ def ctc_parts():
     config = transformers.Wav2Vec2Config(vocab_size=len(tokens), conv_dim=[4] * 7, **SIZES)
     tokenizer = transformers.Wav2Vec2CTCTokenizer("vocab.json")
     return transformers.Wav2Vec2ForCTC(config), tokenizer, transformers.Wav2Vec2FeatureExtractor()
-
-
-def whisper_parts():
-    special = [
-        f"<|{n}|>" for n in ("endoftext", "startoftranscript", "startofprev", "notimestamps")
-    ]
-    vocabulary = {token: n for n, token in enumerate([*string.ascii_lowercase, *special])}
-    ids = {f"{n}_token_id": 26 for n in ("pad", "bos", "eos")} | {"decoder_start_token_id": 27}
-    sizes = {"vocab_size": 31, "d_model": 16, "max_target_positions": 12, "init_std": 1.0}
-    model = transformers.WhisperForConditionalGeneration(
-        transformers.WhisperConfig(**SEQ2SEQ, **sizes, **ids, begin_suppress_tokens=None)
-    )
-    model.generation_config = transformers.GenerationConfig(
-        **ids, no_timestamps_token_id=29, max_new_tokens=8, suppress_tokens=[27, 28, 29]
-    )
-    tokenizer = transformers.WhisperTokenizer(vocabulary, [], extra_special_tokens=special)
-    return model, tokenizer, transformers.WhisperFeatureExtractor()
 
 
 @pytest.mark.slow

@@ -76,4 +76,19 @@ def test_a_bad_form_is_refused_with_its_cause(body, content_type, status, named)
 def test_a_model_that_reads_numbers_refuses_files():
     response = post(SumModel(), part(b"x") + END)
     assert response.status == 415
-    assert "does not read image files" in response.json["error"]
+    assert "does not accept files. Send JSON" in response.json["error"]
+
+
+@pytest.mark.parametrize("is_form", [False, True])
+def test_a_table_is_referred_to_records_and_to_predict(is_form):
+    model, table = SumModel(), b"age,job\n39,clerk"
+    model.columns = "age", "job"
+    response = post(model, part(table) + END) if is_form else post(model, table, b"text/csv")
+    remedy = 'Send JSON such as {"instances": [{"age": ..., ...}]}, or pass the file to `coterie'
+    assert remedy in response.json["error"]
+    assert "image" not in response.json["error"]
+
+
+def test_a_raw_image_is_referred_to_a_form():
+    response = post(FileModel(), b"\x89PNG\r\n\x1a\n\0", b"image/png")
+    assert response.json["error"].endswith("in a form, as with curl -F image=@photo.jpg.")

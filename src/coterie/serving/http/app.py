@@ -27,6 +27,8 @@ from coterie.serving.http.descriptions import can_chat
 from coterie.serving.http.events import EMIT, PROGRESS, Emit, send_with_events
 from coterie.serving.http.metrics import render_metrics
 from coterie.serving.http.open_inference import InferPlan, OpenInference
+from coterie.serving.http.pages.form import form_fields, read_submission
+from coterie.serving.http.pages.results import describe_result, describe_weights
 from coterie.serving.http.response import (
     API_PATHS,
     OCTETS,
@@ -35,6 +37,7 @@ from coterie.serving.http.response import (
     Refusal,
     Response,
     Send,
+    json_response,
 )
 from coterie.serving.http.routes import (
     OPEN_PATHS,
@@ -42,6 +45,7 @@ from coterie.serving.http.routes import (
     Routes,
     health_response,
     model_routes,
+    reading,
     server_address,
     server_routes,
     unknown_path,
@@ -309,6 +313,26 @@ class ServingApp:
         self.figures.add_response(time.perf_counter() - start_s)
         return Response(response)
 
+    async def _predict_form(
+        self, model: ServedModel, headers: RequestHeaders, receive: Receive
+    ) -> Response:
+        """Handle the form of the server's own page."""
+        body = await self.bodies.read(headers, receive)
+        start_s = time.perf_counter()
+        try:
+            inputs, notes = await asyncio.to_thread(read_submission, bytes(body), model)
+            # The vectors of all tokens would hide an embedding.
+            shown = with_results(getattr(model, "pooled", None) or model)
+            outputs = await self._predict(shown, inputs)
+        finally:
+            self.bodies.release(body)
+        tables, notices = describe_result(outputs, shown, len(next(iter(inputs.values()))))
+        warnings = [*notes, *input_warnings(inputs, model), *notices]
+        self.figures.add_response(time.perf_counter() - start_s)
+        return json_response(
+            {"weights": describe_weights(model), "tables": tables, "warnings": warnings}
+        )
+
     def _all_routes(self, model: ServedModel) -> Routes:
         routes: Routes = {}
         for each in served_models(model):
@@ -322,6 +346,8 @@ class ServingApp:
         api = ClientApis(model, getattr(model, "async_engine", None), self._predict)
         for path in API_PATHS:
             routes[path] = {"POST": partial(self._client_api, api, path)}
+        routes["/page/model"] = reading(partial(_describe_for_page, model))
+        routes["/page/predict"] = {"POST": partial(self._predict_form, model)}
         return routes | server_routes(
             model, self.limits.max_body_bytes, self._readiness, self._metrics, self._is_live
         )
@@ -343,6 +369,19 @@ class ServingApp:
         await receive()
         self.close()
         await send({"type": "lifespan.shutdown.complete"})
+
+
+def _describe_for_page(model: ServedModel) -> Response:
+    """Return what either page needs to know about the served models."""
+    names = [each.name for each in served_models(model)]
+    return json_response(
+        {
+            "names": names,
+            "weights": describe_weights(model) if len(names) == 1 else "",
+            "fields": form_fields(model),
+            "hasChatTemplate": getattr(model, "applies_template", False),
+        }
+    )
 
 
 def _as_refusal(error: Exception) -> Refusal:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from importlib.resources import files
+from functools import partial
 from typing import Any
 
 import orjson
@@ -14,6 +12,7 @@ import orjson
 from coterie.serving.http import descriptions
 from coterie.serving.http.descriptions import describe_api
 from coterie.serving.http.other_servers import is_ollama_path
+from coterie.serving.http.pages.files import ASSETS, file_response
 from coterie.serving.http.response import (
     API_PATHS,
     MODELS_PATH,
@@ -37,12 +36,10 @@ Routes = dict[str, dict[str, Handler]]  # by path, then by method
 LIVE_PATHS = ("/v2/health/live", "/livez", "/healthz")
 READY_PATHS = ("/v2/health/ready", "/readyz", "/health", "/v1/health")
 # Probes send no token, and the web page has to load before it can ask for one.
-MARKDOWN_PATH = "/markdown-it.js"
-OPEN_PATHS = frozenset({"/", MARKDOWN_PATH, *LIVE_PATHS, *READY_PATHS})
+OPEN_PATHS = frozenset({"/", *ASSETS, *LIVE_PATHS, *READY_PATHS})
 
 # A front names the address that its client has used in this header, which no client can send.
 ADDRESS = b":address"
-HTML = b"text/html; charset=utf-8"
 
 
 def reading(response: Callable[[], Response]) -> dict[str, Handler]:
@@ -104,7 +101,7 @@ def server_routes(
     listed = reading(lambda: Response(orjson.dumps(index)))
     alive = reading(lambda: health_response("live", is_live()))
     server = json_response(descriptions.describe_server())
-    page = page_response("chat.html" if descriptions.can_chat(model) else "page.html")
+    page = "chat.html" if descriptions.can_chat(model) else "predict.html"
     api = json_response(describe_api(model, max_body_bytes))
 
     def models() -> Response:  # The context of a split model changes with its agents.
@@ -114,8 +111,8 @@ def server_routes(
     tokenizer = json_response(descriptions.describe_tokenizer(model))
     return {
         **({TOKENIZER_PATH: reading(lambda: tokenizer)} if descriptions.can_chat(model) else {}),
-        "/": reading(lambda: page),
-        **({MARKDOWN_PATH: reading(_markdown_library)} if descriptions.can_chat(model) else {}),
+        "/": reading(partial(file_response, page)),
+        **{path: reading(partial(file_response, name)) for path, name in ASSETS.items()},
         "/openapi.json": reading(lambda: api),
         "/metrics": reading(metrics),
         MODELS_PATH: reading(models),
@@ -178,27 +175,3 @@ def _client_remedy(path: str) -> str:
     if path.startswith((f"{RESPONSES_PATH}/", "/v1/conversations")):
         return NOTHING_STORED
     return "See /openapi.json for all paths."
-
-
-def _markdown_library() -> Response:
-    script = files("coterie.serving.http").joinpath("markdown-it/markdown-it.umd.min.js")
-    return Response(script.read_bytes(), b"text/javascript; charset=utf-8")
-
-
-def page_response(name: str = "page.html") -> Response:
-    """Return a web page, with a content security policy that blocks anything external."""
-    page = files("coterie.serving.http").joinpath(name).read_bytes()
-    (script,) = re.findall(rb"<script>(.*?)</script>", page, re.DOTALL)
-    digest = base64.b64encode(hashlib.sha256(script).digest()).decode()
-    library = " 'self'" if b"<script src=" in page else ""
-    policy = (
-        f"default-src 'none'; script-src 'sha256-{digest}'{library}; style-src 'unsafe-inline'; "
-        "img-src blob: data:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
-        "frame-ancestors 'none'"
-    )
-    headers = [
-        (b"content-security-policy", policy.encode()),
-        (b"referrer-policy", b"no-referrer"),
-        (b"x-content-type-options", b"nosniff"),
-    ]
-    return Response(page, HTML, headers)

@@ -23,6 +23,7 @@ from coterie.serving.http.open_inference import check_shape, refuse_generation_o
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.table_responses import CLASS_OUTPUTS, table_columns
 from coterie.serving.http.tensors import Array, array_from_json, json_from_array, parse_json
+from coterie.serving.http.uploads import how_to_send
 from coterie.serving.inputs.input_forms import (
     Form,
     forms_named,
@@ -63,7 +64,10 @@ class PredictRequest:
 
 def read_predict(body: bytes, model: ServedModel) -> PredictRequest:
     """Parse a request, or raise `Refusal` if it does not fit the model."""
-    data = parse_json(body)
+    try:
+        data = parse_json(body)
+    except Refusal as refusal:  # The body is often a file, such as an image or a table.
+        raise Refusal(400, f"{refusal} {how_to_send(model)}") from None
     if not isinstance(data, dict):
         raise Refusal(
             400, f"The body must be an object with instances or inputs, not {quoted_value(data)}."

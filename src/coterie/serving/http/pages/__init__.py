@@ -1,0 +1,1 @@
+"""The web pages for trying a model in a browser, and the private routes behind them."""

@@ -1,0 +1,100 @@
+"""The routes behind the pages, without a browser."""
+
+from __future__ import annotations
+
+import re
+
+import numpy as np
+import pytest
+
+from coterie.data.samples.arrays import TensorSpec
+from coterie.serving.http.access import Access
+from coterie.serving.http.app import ServingApp
+from coterie.serving.http.pages.files import ASSETS, file_response
+from coterie.serving.http.pages.results import MAX_VALUES, NO_PREDICTION
+from tests.support.asgi import SumModel, answer_of
+
+
+class Constant(SumModel):
+    """Returns `values` for every sample."""
+
+    def __init__(self, values, logits=()):
+        super().__init__(outputs=(TensorSpec("output", "FP32", (-1, *np.shape(values))),))
+        self.values, self.logits = np.float32(values), frozenset(logits)
+
+    def predict(self, inputs):
+        return {"output": np.stack([self.values] * len(inputs["input"]))}
+
+
+def submit(model, /, value="[1, 2, 3]", **changes):
+    body = {"model": "sums", "values": {"input": value}, **changes}
+    return answer_of(ServingApp(model), "POST", "/page/predict", body)
+
+
+@pytest.mark.parametrize("name", ["predict.html", "chat.html"])
+def test_a_page_runs_only_the_files_of_its_server(name):
+    response = file_response(name)
+    assert b"script-src 'self';" in dict(response.headers)[b"content-security-policy"]
+    named = re.findall(r'(?:src|href)="([^"]*)"', response.body.decode())
+    assert {f"/{path}" for path in named} - ASSETS.keys() == {"/data:,"}
+
+
+def test_only_the_files_of_the_pages_need_no_token():
+    app = ServingApp(SumModel(), access=Access("the-token"))
+    assert {answer_of(app, "GET", path).status for path in ("/", *ASSETS)} == {200}
+    for method, path in ("GET", "/page/model"), ("POST", "/page/predict"), ("GET", "/page/../v2"):
+        assert answer_of(app, method, path).status == 401
+
+
+@pytest.mark.parametrize(
+    ("changes", "named"),
+    [
+        ({"value": "1, 2, three"}, "Write it like [0, 1.5, 2]."),
+        ({"value": "[1, 2]"}, "samples of shape [3]"),
+        ({"value": '["a", "b", "c"]'}, "but the form has texts"),
+        ({"value": "null"}, "needs numbers"),
+        ({"value": {"b64": ""}}, "Reload the page."),
+        ({"model": "former"}, "Reload the page."),
+        ({"values": {"age": "3"}}, "Reload the page."),
+        ({"values": []}, "Reload the page."),
+    ],
+)
+def test_a_form_that_does_not_fit_is_refused(changes, named):
+    response = submit(SumModel(), **changes)
+    assert response.status == 400
+    assert named in response.json["error"]
+
+
+def test_only_logits_get_probabilities():
+    [plain] = submit(Constant([-1, 1])).json["tables"]
+    assert (plain["rows"], plain["bars"]) == ([["-1.0", "1.0"]], [])
+    chosen, classes = submit(Constant([-1, 1], ["output"])).json["tables"]
+    assert (chosen["columns"], chosen["rows"]) == (
+        ["prediction", "probability"],
+        [["1", "0.880797"]],
+    )
+    assert classes["bars"] == pytest.approx([0.8808, 0.1192], abs=1e-4)
+
+
+def test_logits_that_are_not_finite_give_a_warning_instead_of_a_class():
+    result = submit(Constant([np.nan, 1], ["output"])).json
+    assert result["warnings"] == [NO_PREDICTION]
+    assert [table["rows"] for table in result["tables"]] == [[["", ""]]]
+
+
+def test_each_of_several_samples_gets_a_row():
+    [table] = submit(SumModel(), "[[1, 2, 3], [1, 1, 1]]").json["tables"]
+    assert table["rows"] == [["6.0", "-6.0"], ["3.0", "-3.0"]]
+
+
+def test_a_huge_output_says_that_it_is_cut():
+    [table] = submit(Constant(np.ones((2, MAX_VALUES)))).json["tables"]
+    assert table["rows"][0][0].count("1.0") == MAX_VALUES
+    assert f"the first {MAX_VALUES:,}" in table["columns"][0]
+
+
+@pytest.mark.parametrize(
+    ("version", "text"), [("7", "Weights from training step 7"), ("1799151786", "")]
+)
+def test_a_timestamp_is_not_called_a_step(version, text):
+    assert submit(SumModel(version=version)).json["weights"] == text
