@@ -223,7 +223,12 @@ def public_sizes(train: MapStyle) -> PublicSizes | None:
 
 
 def _private_keys(keys: Sequence[Key] | None, num_samples: int, job: Job) -> list[bytes]:
-    """Return what decides the side of each record. Only the job may choose how that is done."""
+    """Return what decides the side of each record. Only the job may choose how that is done.
+
+    A record's inputs decide, so that adding or removing it moves no other record. Equal inputs are
+    separate observations only in a table whose categories have few combinations. For other data
+    with few distinct inputs, a job sets `federation.split: random`.
+    """
     if keys is None:
         return [b"%d" % position for position in range(num_samples)]
     columns = job.task.inputs if isinstance(job.task, TableSpec) else ()

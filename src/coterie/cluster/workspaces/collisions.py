@@ -44,6 +44,11 @@ def choose_step(home: HomeWorkspace, name: str, item: Item | None, ledger: Ledge
 
 
 def _step_for_conflict(home: HomeWorkspace, name: str, item: Item, ledger: Ledger) -> Step:
+    """Return the step for an entry that has changed in the project since the job has started.
+
+    The user's own edits always stay, and lines that two jobs have appended are merged. Otherwise,
+    the job that ends last wins, unless a direct run might have read the other job's version.
+    """
     state = home.state
     is_from_other_job = name in ledger
     if is_from_other_job:

@@ -227,6 +227,7 @@ def _matters(kind: str, job: Circumstances) -> bool:
 
 
 def _can_repair(repair: Repair | None, job: Circumstances) -> bool:
+    """Return whether a repair may be tried. Each is tried once, if the job may start anew."""
     if repair is None or repair in job.tried or not job.may_start_anew:
         return False
     return job.may_go_home or repair != "at home"

@@ -247,7 +247,12 @@ def serve_actions(
     metrics: Collection[str],
     use: UseSpec,
 ) -> Signature:
-    """Make a module return actions for prediction and export, and return its signature."""
+    """Make a module return actions for prediction and export, and return its signature.
+
+    `output` holds continuous actions. For discrete ones, it holds the logits or Q-values, and
+    `action` holds the actions. Nested actions have one output for each array, as in `action_aim`,
+    and observations that are not flattened have one input for each, as in `input_image`.
+    """
     is_flat = not task.spaces.ignored_keys if use.flatten is None else use.flatten
     leaves = {} if is_flat else _named(INPUT, task.spaces.observation_tree)
     steps = signature.inputs[0].shape[:-1]  # of a recurrent policy's episodes
@@ -304,7 +309,11 @@ def _policy_of(task: ReinforcementTask) -> Policy:
 
 
 def _needs_mask_input(task: ReinforcementTask, metrics: Collection[str]) -> bool:
-    """Return whether the policy needs an action mask as a second input beside its observations."""
+    """Return whether the policy needs an action mask as a second input beside its observations.
+
+    It does if `reset` returns a mask, or if a mask forbade an action when the weights were
+    evaluated. An environment whose masks are rare must therefore return one from `reset`.
+    """
     players = task.players if isinstance(task, IPPO) else None
     source = Game(task.environment_source) if players else task.environment_source
     if task.spaces.mask_columns is not None or not _policy_of(task).mask_shape[-1]:

@@ -81,7 +81,11 @@ def random_policy(spaces: Spaces, players: games.Players | None) -> Callable[...
 
 
 def resolve_bytes(spaces: Spaces, source: EnvironmentSource) -> Spaces:
-    """Return spaces in which small byte arrays that hold codes are not scaled like pixels."""
+    """Return spaces in which small byte arrays that hold codes are not scaled like pixels.
+
+    Both often declare the range 0 to 255, so random steps tell them apart. An environment for
+    which these steps are not representative must declare its real upper bound.
+    """
     if not any(part.is_ambiguous for part in spaces.parts):
         return spaces
     return _with_codes(spaces, sample_steps(source).largest.ravel())

@@ -199,7 +199,11 @@ class SingleEnvironments:
         return environment
 
     def reclaim(self, num: int) -> list[int]:
-        """Replay the lent episodes among the first `num`, and return those that need a reset."""
+        """Replay the lent episodes among the first `num`, and return those that need a reset.
+
+        A replay works only if the environment draws from `np_random`. State that survives `reset`,
+        such as a curriculum, has also advanced while the copy was lent.
+        """
         lent = sorted(index for index in self._lent if index < num)
         failed = [index for index in lent if not self._try_replay(index)]
         self._lent.difference_update(lent)

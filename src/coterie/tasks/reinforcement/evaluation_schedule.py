@@ -1,4 +1,9 @@
-"""Decides from the returns of training when an evaluation is worth its simulator steps."""
+"""Decides from the returns of training when an evaluation is worth its simulator steps.
+
+A routine evaluation is skipped until the training steps since the last one pay for it, so the best
+weights of an interrupted run can be much older than its latest ones. A target is checked when the
+returns of training approach it.
+"""
 
 from __future__ import annotations
 
