@@ -263,4 +263,4 @@ def test_reinforcement(reader):
     assert "over 100 episodes" in reader.run("coterie evaluate")
     assert "return:" in reader.run("python")
     output = reader.run("coterie train", "--set 'until={steps: 2}'")
-    assert "agent-0, agent-1 and agent-2 train" in " ".join(output.split())
+    assert "collect each rollout together" in " ".join(output.split())
