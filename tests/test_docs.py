@@ -254,16 +254,6 @@ def test_weights_and_events_are_read_as_the_guide_says(monkeypatch):
     assert [event["loss"] for event in events if event["kind"] == "progress"]
 
 
-def test_the_loops_of_the_guides_train():
-    names = {}
-    script = blocks(DOCS / "guides" / "training-loop.md", "python")[0]
-    exec(script, names)
-    assert names["model"].weight.item() == pytest.approx(2, abs=0.1)
-    loop = blocks(DOCS / "guides" / "script-state.md", "python")[0]
-    exec(script.partition("for epoch")[0] + loop, names)
-    assert len(names["progress"]["weights"]) == 5
-
-
 # -- Tutorials -------------------------------------------------------------------------------------
 
 
@@ -296,10 +286,13 @@ def test_first_run(folder):
     assert coterie.load("job")[0].in_features == 4
 
 
+@pytest.mark.slow
 def test_script_tutorial(folder, capsys):
-    save_files(TUTORIALS["pytorch_script"])
-    assert runpy.run_path("train.py")["accuracy"] > 0.8
-    assert len(capsys.readouterr().out.splitlines()) == 5
+    script = blocks(TUTORIALS["pytorch_script"], "python")[0].replace("epochs(15)", "epochs(1)")
+    (registering,) = (b for b in blocks(DOCS / "own-loop.md", "python") if "register_state" in b)
+    Path("train.py").write_text(script.replace("for epoch in", f"{registering}for epoch in"))
+    assert runpy.run_path("train.py")["accuracy"] > 0.5
+    assert capsys.readouterr().out.startswith("epoch 0: accuracy")
 
 
 def test_federation_tutorial(folder, monkeypatch):

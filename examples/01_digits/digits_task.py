@@ -1,4 +1,4 @@
-"""The model, data and metric that job.yaml names, in plain PyTorch.
+"""The models, data and metric that job.yaml and two_machines.yaml name, in plain PyTorch.
 
 Shape suffixes: N samples, C classes, P pixels.
 """
@@ -21,6 +21,21 @@ def network(num_hidden: int) -> nn.Module:
         nn.Linear(NUM_PIXELS, num_hidden),
         nn.ReLU(),
         nn.Linear(num_hidden, NUM_CLASSES),
+    )
+
+
+def conv_network() -> nn.Module:
+    """Build a convolutional network that enlarges the images to 32 by 32 pixels."""
+    return nn.Sequential(
+        nn.Unflatten(1, (1, 8, 8)),
+        nn.Upsample(size=32),
+        nn.Conv2d(1, 64, 5, padding=2),
+        nn.ReLU(),
+        nn.Conv2d(64, 64, 3, padding=1),
+        nn.ReLU(),
+        nn.MaxPool2d(8),
+        nn.Flatten(),
+        nn.Linear(1024, NUM_CLASSES),
     )
 
 

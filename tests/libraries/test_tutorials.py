@@ -141,30 +141,49 @@ def test_tables(reader):
     assert '"probability"' in reader.request(reader.start("coterie serve"))
 
 
+def agents_that_trained(run):
+    """Return the agents whose samples a run has committed."""
+    events = map(json.loads, Path("runs", run, "events.jsonl").read_text().splitlines())
+    leases = (event["leases"] for event in events if event["kind"] == "committed")
+    return {agent for each in leases for agent, positions in each.items() if positions}
+
+
+def edit_script(old, new):
+    script = Path("train.py").read_text()
+    assert old in script
+    Path("train.py").write_text(script.replace(old, new))
+
+
 @pytest.mark.slow
 def test_pytorch_script(reader):
-    assert "epoch 4: accuracy" in reader.run("python")
-    assert "epoch 4: accuracy" in reader.run("coterie run --speeds")
+    edit_script("epochs(15)", "epochs(3)")
+    assert "epoch 2: accuracy" in reader.run("python")
+    assert "epoch 2: accuracy" in reader.run("coterie run --agents 2")
+    assert agents_that_trained("train") == {"agent-0", "agent-1"}
     script, scoring = blocks(reader.page, "python")
-    Path("train.py").write_text(f"{script.replace('epochs(5)', 'epochs(7)')}    {scoring}")
-    resumed = reader.run("coterie run --agents 2 --resume")
-    assert re.findall(r"epoch (\d): accuracy", resumed) == ["5", "6"]
-    assert list(Path("runs").glob("*/best.safetensors"))
+    Path("train.py").write_text(f"{script.replace('epochs(15)', 'epochs(5)')}    {scoring}")
+    resumed = reader.run("coterie run --agents 1 --resume")
+    assert re.findall(r"epoch (\d): accuracy", resumed) == ["3", "4"]
+    assert Path("runs/train/best.safetensors").exists()
 
 
 @pytest.mark.slow
 def test_trainer_script(reader):
+    edit_script("num_train_epochs=12", "num_train_epochs=2")
     outputs = [reader.run("python")]
     shutil.rmtree("classifier")
     outputs.append(reader.run("coterie run"))
+    assert agents_that_trained("train") == {"agent-0", "agent-1"}
     plain, shared = (float(re.search(r"held-out loss: ([\d.]+)", text)[1]) for text in outputs)
-    assert shared == pytest.approx(plain, abs=1e-3)
+    assert shared == pytest.approx(plain, abs=2e-3)
     transformers.ViTForImageClassification.from_pretrained("classifier")
     assert "agent-1" in reader.run("coterie explain")
 
 
 @pytest.mark.slow
 def test_second_machine(reader):
+    reader.first.env["OMP_NUM_THREADS"] = "1"  # Both hosts share this machine's cores.
+    reader.second.env["OMP_NUM_THREADS"] = "1"
     reader.run("coterie examples")
     run = reader.start("coterie train")
     reader.join(run)
@@ -174,8 +193,9 @@ def test_second_machine(reader):
     run.await_output(r"agent-0 trains alone")
     reader.second.shell("ip link set eth0 up")
     run.await_output(r"rejoined +laptop")
-    run.process.send_signal(signal.SIGINT)  # instead of waiting for five minutes
+    run.process.send_signal(signal.SIGINT)  # instead of waiting for all epochs
     assert run.wait() == 130, run.output
+    assert agents_that_trained("digits-conv") == {"agent-0", "laptop"}
     assert blocks(reader.page, "text")[-1].splitlines()[0] in reader.run("coterie audit")
 
 

@@ -279,11 +279,11 @@ def test_a_native_reader_is_noticed(policies):
 
 
 def test_the_manual_lists_the_replaced_functions():
-    page = (Path(__file__).parents[2] / "docs/guides/training-loop.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs/own-loop.md").read_text("utf-8")
     section = page.split("## What Coterie replaces")[1].split("\n## ")[0]
-    cells = "".join(re.findall(r"^\|(.*?)\|", section, re.MULTILINE))
-    names = {name.replace(":", ".") for calls in Calls for name in calls.value}
-    assert set(re.findall("`(.*?)`", cells)) == {"open", *names}
+    rows = re.findall(r"^\| `(\w+)` \|(.*)", section, re.MULTILINE)
+    listed = {f"{module}.{name}" for module, cell in rows for name in re.findall("`(.*?)`", cell)}
+    assert listed == {name.replace(":", ".") for calls in Calls for name in calls.value}
 
 
 def test_the_native_copy_of_windows_passes_the_policies(policies, monkeypatch):

@@ -291,6 +291,10 @@ def streaming_diloco(h: int, fragments: int = 4, overlap: int = 1) -> Strategy:
 def decoupled_diloco(h: int, fragments: int = 4, quorum: int = 1) -> Strategy:
     """Train with Decoupled DiLoCo, in which a server merges fragments (Douillard et al. 2026).
 
+    Unlike the published algorithm, this merges late updates on arrival, keeps an agent's newer
+    steps when a fragment returns, and uses a momentum of 0.5. The server keeps a copy of the model
+    for each agent. If an agent fails, the unsent fragments of up to three of its rounds are lost.
+
     Args:
         h: The number of local steps of the fastest agent.
         fragments: The number of parts of the model that are synchronised in turn.

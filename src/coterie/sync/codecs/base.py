@@ -158,7 +158,8 @@ class ErrorFeedback(Pack):
     """Add the compression error of each update to the next one (Karimireddy et al. 2019).
 
     The memory is the residual of shape (N,) and the codec's own memory. The residual belongs to one
-    agent: it is saved in checkpoints, but never averaged.
+    agent: it is saved in checkpoints, but never averaged. Adding it can make an update longer than
+    a preceding `Clip` has allowed.
 
     Args:
         codec: The lossy codec or sketch, such as `Int8()`.

@@ -49,7 +49,9 @@ class TopK(Codec):
     2017).
 
     Each sent value takes eight bytes: an int32 index and a float32. Ties go to the lower index. The
-    other values are dropped, so wrap it in `ErrorFeedback` (Stich et al. 2018).
+    other values are dropped, so wrap it in `ErrorFeedback` (Stich et al. 2018). Agents send
+    different indices, so the traffic grows with their number, and a median over their updates is
+    nearly all zeros.
 
     Args:
         density: The fraction of the values to send.
