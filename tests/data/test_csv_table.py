@@ -8,6 +8,7 @@ import io
 import numpy as np
 import pytest
 
+from coterie.data.tables.arrow_csv import parse_large_csv
 from coterie.data.tables.csv_table import parse_csv
 from coterie.errors import JobError
 
@@ -93,8 +94,9 @@ def test_incomplete_rows_without_a_header_are_neither_dropped_nor_merged(text, e
     [
         ("a,b\n1,2\n,\n3,4\n", ["a"], "no values: line 3."),
         ("a\n1\n\n3\n\n", ["a"], "no values: line 3."),
-        ('a,b\n1,"x\n2,y\n3,5"\n', ["a"], "Quotes join lines 2 to 4 into one row."),
-        ("id,a,b\n1,2,3\n2,3\n", ["a"], "number of cells is not 3: line 3."),
+        ('a\n"x\ny\n5"\n', ["a"], "Quotes join lines 2 to 4 into one row."),
+        ('a,b\n"f(x,y)\nreturn",code\n"One\ntwo",prose\n', ["a"], "Quotes join lines 2 to 3 into"),
+        ("id,a,b\n1,2,3\n2,3\n3,4\n", ["a"], "number of cells is not 3: lines 3, 4."),
         ("5,6\na,b\n1,2\n", ["a"], "above the header: line 1."),
         ("good\nText\nbad\n", ["text"], "above the header: line 1."),
         ("a,b\nx,y\na,b\n", ["a"], "repeated, and is read as a sample: line 3."),
@@ -108,9 +110,21 @@ def test_rows_that_may_be_lost_are_reported(text, wanted, note):
     assert note in found
 
 
-def test_a_point_that_may_separate_thousands_is_reported_between_tabs():
-    assert "1.250" in parse_csv("a\tb\n1.250\t980\n").number_notes()[0]
-    assert parse_csv("a\tb\n1.250\t0.5\n").number_notes() == []
+def test_a_point_that_may_separate_thousands_is_refused_between_tabs():
+    with pytest.raises(JobError, match=r"1\.250 in line 2, column a is ambiguous"):
+        parse_csv("a\tb\n1.250\t1\n980\t2\n").numbers()
+    assert parse_csv("a\tb\n1.250\t1\n0.980\t2\n").numbers()[0, 0] == 1.25
+    assert parse_csv("a\tb\n1.250\t1\n2.500\t2\n").numbers()[0, 0] == 1.25
+
+
+@pytest.mark.parametrize("row", ["2,3", "2,Smith, Ann,"])
+def test_a_row_whose_values_may_be_shifted_is_refused(row):
+    with pytest.raises(JobError, match=r"Line 3 has \d cells, but the table has 3 columns"):
+        parse_csv(f"id,a,b\n1,2,3\n{row}\n4,5,\n", ["a"])
+
+
+def test_a_footnote_is_not_taken_for_shifted_values():
+    assert len(parse_csv("id,a,b\n1,2,3\nMeasured in May\n", ["a"]).rows) == 2
 
 
 def test_quotes_inside_an_unquoted_text_are_kept():
@@ -160,6 +174,8 @@ def test_a_sample_that_is_called_total_stays():
         'id,text\n1,"Dear Ann,\nthanks, and goodbye"\n2,fine\n',
         'text,stars\n"Well, yes\nno",5\nfine,3\n',
         'text,label\n"One\ntwo",bad\n',
+        'text,label\n"Well, yes\nno",bad\n',
+        'text,label\n"Roses are red,\nviolets are blue,\nand so are you",poem\n',
     ],
 )
 def test_ordinary_texts_of_several_lines_cause_no_warning(text):
@@ -171,18 +187,25 @@ def test_ordinary_texts_of_several_lines_cause_no_warning(text):
 @pytest.mark.parametrize(
     "text",
     [
-        'text\n"Great\nbad\na screen of 5"\nfine\n',
         'text,label\n"Great,good\na screen of 5",bad\n',
-        'id,text\n1,"Great\n2,a screen of 5"\n3,"One\ntwo"\n',
         'id,text\n1,"Great\n,a screen of 5"\n',
         'text,label\nx,"y\n""x,y"\nx,y\n',
-        'text\n"One\ntwo"\n"Three\nfour"\n"Five\nsix"\n',
         'id,text\nr1,"\nr2,"\nr3,"\nr4,"\nr5,"\nr6,"\n',
+        'zip,text\n10115,"Great\nSW1A,fine\n75001,a screen of 5"\n',
+        'id\ttext\tnote\n1\t"Great\t\n2\t5"\t\n',
+        'id, text\n1, "Great\n2, a screen of 5"\n',
     ],
 )
-def test_stray_quotes_that_join_rows_are_reported(text):
-    [note] = parse_csv(text, ["text"]).notes
-    assert note.startswith("Quotes join lines 2 to")
+def test_stray_quotes_that_join_rows_are_refused(text):
+    with pytest.raises(JobError, match="Quotes join lines 2 to"):
+        parse_csv(text, ["text"])
+
+
+def test_stray_quotes_are_refused_in_a_large_file():
+    rows = [f"{n},a text of ordinary length\n" for n in range(20_000)]
+    rows[9000], rows[9010] = '1,"Great\n', '2,a screen of 5"\n'
+    with pytest.raises(JobError, match="Quotes join lines 9002 to 9012"):
+        parse_large_csv(f"id,text\n{''.join(rows)}".encode(), ["text"])
 
 
 @pytest.mark.parametrize(

@@ -138,5 +138,5 @@ def test_a_fraction_among_percentages_is_refused():
 
 def test_a_point_that_may_separate_thousands_is_refused():
     text = "x\ty\n" + "".join(f"{'1.' * (n % 3 == 0)}{n}\t{n % 2}\n" for n in N)
-    with pytest.raises(JobError, match=r"'1\.102' in line 4 beside '100'"):
+    with pytest.raises(JobError, match=r"1\.102 in line 4, column x is ambiguous"):
         fit_table(parse_csv(text, ["y"]), "y")

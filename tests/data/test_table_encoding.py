@@ -128,7 +128,7 @@ def test_tables_that_cannot_be_learned_are_refused(x, y, error):
 
 
 def test_records_for_a_transform_get_decimal_points():
-    cells, _ = record_cells(table(size=["1,5", ""], y=["a,b", "007"]))
+    cells = record_cells(table(size=["1,5", ""], y=["a,b", "007"]))
     assert cells.tolist() == [["1.5", "a,b"], ["", "007"]]
 
 

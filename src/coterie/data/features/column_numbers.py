@@ -63,14 +63,11 @@ def _has_magnitudes(cells: Column) -> bool:
     return bool(len(rows) and cells.take(rows).contains("|".join(MAGNITUDES)).any())
 
 
-def numbers_with_gaps(
-    table: CsvTable, names: Sequence[str]
-) -> tuple[dict[str, Numbers], list[str]]:
-    """Return columns with one unknown decimal mark as numbers, with NaN for gaps, and warnings."""
+def numbers_with_gaps(table: CsvTable, names: Sequence[str]) -> dict[str, Numbers]:
+    """Return columns with one unknown decimal mark as numbers, with NaN for gaps."""
     if not names:
-        return {}, []
-    table = table.select(names)
-    return dict(zip(names, table.numbers(is_blank).T, strict=True)), table.number_notes(is_blank)
+        return {}
+    return dict(zip(names, table.select(names).numbers(is_blank).T, strict=True))
 
 
 def fit_notations(
@@ -83,11 +80,10 @@ def fit_notations(
     else:
         groups = [(bare, [*units])]
     marks = dict[str, str | None]()
-    notes = list[str]()
     for part, names in groups:
-        mark = _fit_decimal(part, {name: units[name] for name in names}, notes)
+        mark = _fit_decimal(part, {name: units[name] for name in names})
         marks |= dict.fromkeys(names, mark)
-    notes += _note_commas(table, [name for name in units if name not in marks])
+    notes = [*_note_commas(table, [name for name in units if name not in marks])]
     return {name: Notation(unit, marks.get(name)) for name, unit in units.items()}, notes
 
 
@@ -102,7 +98,7 @@ def _note_commas(table: CsvTable, names: Sequence[str]) -> Iterator[str]:
             )
 
 
-def _fit_decimal(table: CsvTable, units: Mapping[str, str | None], notes: list[str]) -> str | None:
+def _fit_decimal(table: CsvTable, units: Mapping[str, str | None]) -> str | None:
     pairs = {name: table.cells(name).readings for name in units}
     has_point = any((np.isnan(b) > np.isnan(a)).any() for a, b in pairs.values())
     has_comma = any((np.isnan(a) > np.isnan(b)).any() for a, b in pairs.values())
@@ -115,22 +111,8 @@ def _fit_decimal(table: CsvTable, units: Mapping[str, str | None], notes: list[s
     if any(units[name] for name in ambiguous) and table.separator == ",":
         table = replace(table, separator="")  # Commas between cells say nothing about 1.200 €.
     if has_comma or ambiguous:
-        doubts = numbers_with_gaps(table, [*units])[1]  # This refuses mixed and doubtful marks.
-        for name in ambiguous if doubts else ():
-            _check_not_thousands(table, name)
-        notes += doubts
+        numbers_with_gaps(table, [*units])  # This refuses mixed and doubtful marks.
     return "." if ambiguous else None
-
-
-def _check_not_thousands(table: CsvTable, name: str) -> None:
-    """Refuse 1.250 beside 950. Without such a neighbour, a wrong mark only changes the scale."""
-    point_S, comma_S = table.cells(name).readings
-    if len(whole := np.flatnonzero((point_S == comma_S) & (point_S != 0))):
-        found = locate(table, name, np.argmax(abs(point_S - comma_S) > 0))
-        raise JobError(
-            f"The column {name} has {found} beside {locate(table, name, whole[0])}, so its point "
-            "is ambiguous. Save the numbers without thousands separators, or with four decimals."
-        )
 
 
 def _has_point(table: CsvTable, name: str, unit: str | None) -> bool:
@@ -148,7 +130,7 @@ def read_numbers(
     bare = _without_units(table, {name: each.unit for name, each in notations.items()})
     # A federated guest's file need not be written like the owner's.
     unknown = [name for name, each in notations.items() if not each.decimal or table.is_by_record]
-    numbers, notes = numbers_with_gaps(bare, unknown)
+    numbers = numbers_with_gaps(bare, unknown)
     known = {name: each for name, each in notations.items() if name not in numbers}
     numbers |= {name: _read_known(table, bare, name, each) for name, each in known.items()}
     if not table.decimal:
@@ -164,6 +146,7 @@ def read_numbers(
                 f"The column {name} holds percentages, so {locate(table, name, row)} may mean "
                 f"{value:g}% or {100 * value:g}%. Write it with a percent sign."
             )
+    notes = list[str]()
     for name, unit in ((name, each.unit) for name, each in notations.items() if each.unit):
         if split_magnitude(unit)[0]:
             notes += note_bare_numbers(table, name, unit)

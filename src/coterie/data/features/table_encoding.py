@@ -294,8 +294,8 @@ def labelled_rows(table: CsvTable, spec: TableSpec) -> NDArray[np.int64]:
     return np.flatnonzero(~np.isnan(raw[spec.label]))
 
 
-def record_cells(table: CsvTable, needs_text: bool = False) -> tuple[NDArray[Any], list[str]]:
-    """Return the cells for a user's transform, with one decimal mark, and warnings.
+def record_cells(table: CsvTable, needs_text: bool = False) -> NDArray[Any]:
+    """Return the cells for a user's transform, with one decimal mark.
 
     With `needs_text`, raise JobError unless some column has text and no numbers.
     """
@@ -305,11 +305,11 @@ def record_cells(table: CsvTable, needs_text: bool = False) -> tuple[NDArray[Any
     }
     if needs_text and {False} not in kinds.values():
         raise JobError("The table has no column of text.")
-    numbers, notes = numbers_with_gaps(table, [name for name in columns if kinds[name] == {True}])
+    numbers = numbers_with_gaps(table, [name for name in columns if kinds[name] == {True}])
     for name, values_S in numbers.items():
         pairs = zip(columns[name], values_S.tolist(), strict=True)
         columns[name] = [c if c.isalnum() or np.isnan(v) else repr(v) for c, v in pairs]
-    return np.array([*zip(*columns.values(), strict=True)], object), notes
+    return np.array([*zip(*columns.values(), strict=True)], object)
 
 
 def as_record(cells: Iterable[str], names: Sequence[str]) -> dict[str, float | str | None]:

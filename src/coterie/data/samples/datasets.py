@@ -99,9 +99,7 @@ def read_adjusted_table(
         else:
             table = adjust(file.parse("a table", parse))
             warn(path, table.notes)
-            numbers = table.select(numeric)
-            numbers_SC = numbers.numbers()
-            warn(path, numbers.number_notes())
+            numbers_SC = table.select(numeric).numbers()
             tensors = as_tensors(numbers_SC, table)
     dataset = TensorDataset(*tensors)
     vars(dataset).update(columns=tuple(columns), classes=tuple(classes))  # for the signature

@@ -160,8 +160,7 @@ class FileReader:
     def _from_records(self, table: CsvTable) -> tuple[Samples, list[str]]:
         if self.encoding:
             return read_columns(table, self.encoding)
-        cells, notes = record_cells(table, self.needs_text)
-        return {self.specs[0].name: cells}, notes
+        return {self.specs[0].name: record_cells(table, self.needs_text)}, []
 
     @property
     def text_columns(self) -> Sequence[str]:
@@ -210,7 +209,6 @@ class FileReader:
         table = file.parse("a table", parse)
         warn(file, [*table.notes, *self._note_column_order(table)])
         numbers = table.numbers()
-        warn(file, table.number_notes())
         if table.names:
             return self._fit([numbers], len(numbers))
         samples = self._fit([numbers])

@@ -112,11 +112,10 @@ class _Body:
             ColumnRows([*map(ArrowColumn, arrays)], len(arrays[0])), empty.tolist()
         )
         del arrays  # Removing rows copies the columns.
-        joined = [
-            record
+        joined = dict(
+            self._joined(int(lines_S[row]), int(spans_S[row]), rows[row])
             for row in np.flatnonzero(spans_S > 1)
-            for record in self._joined(int(lines_S[row]), int(spans_S[row]), rows[row])
-        ]
+        )
         labelled = np.flatnonzero(is_labelled_S).tolist()
         texts = csv_table.text_places(names)
         totals, verdicts = csv_table.find_totals(rows, lines_S.data, labelled, texts, classes)
@@ -124,7 +123,8 @@ class _Body:
         is_like_S = compute.equal(as_arrow(rows.columns[0]), self._header.cells[0]).to_numpy()
         candidates = np.flatnonzero(is_like_S).tolist()
         repeated = [int(lines_S[n]) for n in candidates if rows[n] == self._header.cells]
-        notes = note_lines(csv_table.SKIPPED_AS_EMPTY, skipped) + csv_table.note_joined(joined)
+        notes = note_lines(csv_table.SKIPPED_AS_EMPTY, skipped)
+        notes += csv_table.check_joined(joined, len(names))
         notes += verdicts + note_lines(csv_table.REPEATED_HEADER, repeated)
         return CsvTable(names, rows, lines_S.data, tuple(notes), self._separator)
 
@@ -174,10 +174,10 @@ class _Body:
             compute.match_substring_regex(whole, rf"\A(?:{cell}[{ends}])*{cell}\z").true_count
         )
 
-    def _joined(self, line: int, num_lines: int, cells: tuple[str, ...]) -> list[Record]:
+    def _joined(self, line: int, num_lines: int, cells: tuple[str, ...]) -> tuple[Record, bool]:
         lines = [self._line(number) for number in range(line, line + num_lines)]
         record = Record(line, line + num_lines - 1, cells)
-        return CsvText(lines, self._separator, line).joined_rows([record])
+        return record, CsvText(lines, self._separator, line).could_be_rows(record, self._is_padded)
 
     def _line(self, number: int) -> str:
         start, end = self._offsets_L[number - self._first_line :][:2]

@@ -33,6 +33,7 @@ MAX_CELL_CHARS = 1 << 30  # Python's default limit is too low for long texts
 MAX_NAME_CHARS = 100_000
 NUM_PREVIEW_RECORDS = 200
 MAX_PREVIEW_CHARS = 2_000_000
+MAX_SHIFTED_SHARE = 0.01  # of the rows
 
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(\r\n|\r|\n)')  # as Excel reads it
 _AMBIGUOUS_TEXT = re.compile(r'" *([-+]?[1-9]\d?\d?,\d{3}) *"')
@@ -123,21 +124,17 @@ class CsvText:
             last_line = reader.line_num - 1 + self.first_line
             yield Record(start + self.first_line, last_line, tuple(cells))
 
-    def joined_rows(self, records: Sequence[Record]) -> list[Record]:
-        """Return the records that may be several rows between two stray quotes."""
-        spanning = (record for record in records if record.last_line > record.line)
-        return [record for record in spanning if self._has_a_row_in_each_line(record)]
-
-    def _has_a_row_in_each_line(self, record: Record) -> bool:
-        """Check whether each line has all cells, and no word where a number belongs."""
-        width = len(record.cells)
-        quoted = next(n for n, cell in enumerate(record.cells) if "\n" in cell or "\r" in cell)
-        # The quoted text may contain separators, so later cells are counted from the end.
-        places = [n - width * (n > quoted) for n, c in enumerate(record.cells) if is_number(c)]
-        rows = (line.split(self.separator) for line in self._lines_of(record) if line.strip())
-        return all(
-            len(row) >= width and not any(is_word(row[place]) for place in places) for row in rows
-        )
+    def could_be_rows(self, record: Record, is_padded: bool) -> bool:
+        """Check whether a record of several lines may be rows between two stray quotes."""
+        lines = [line for line in self._lines_of(record) if line.strip()]
+        if any(line.count(self.separator) + 1 < len(record.cells) for line in lines):
+            return False
+        if self.separator == "\t" or is_padded:
+            return True
+        # In a text, a comma is punctuation, which a space or the end of the line follows.
+        quoted = "".join(cell for cell in record.cells if "\n" in cell or "\r" in cell)
+        num_spaced = len(re.findall(rf"{re.escape(self.separator)}\s", quoted))
+        return 2 * num_spaced <= quoted.count(self.separator)
 
     def _lines_of(self, record: Record) -> Sequence[str]:
         return self.lines[record.line - self.first_line : record.last_line - self.first_line + 1]
@@ -286,18 +283,6 @@ class CsvTable:
         values = [each[mark] for each in self._readings]
         return np.stack(values, axis=1) if values else np.empty((len(self.rows), 0))
 
-    def number_notes(self, is_gap: Callable[[str], bool] | None = None) -> list[str]:
-        """Return a warning if a decimal point, as in 1.250, could be a thousands separator."""
-        if self.decimal or self.separator == "," or self._first_invalid(is_gap) is not None:
-            return []
-        is_settled = any((np.isnan(a) != np.isnan(b)).any() for a, b in self._readings)
-        if is_settled or (first := self._first(abs(a - b) > 0 for a, b in self._readings)) is None:
-            return []
-        return [
-            f"Numbers such as {self._locate(first)[0]} are read with a decimal point. If the point "
-            "separates thousands, save the numbers without it."
-        ]
-
     @property
     def _readings(self) -> list[tuple[NDArray[np.float64], ...]]:
         if self.decimal:
@@ -333,6 +318,8 @@ class CsvTable:
         doubts_points = self.separator == ";" or needs_comma is not None
         # Of the ambiguous cells, those with a comma are larger with a decimal point.
         masks = (abs(a - b) > 0 if doubts_points else abs(a) > abs(b) for a, b in self._readings)
+        if self.separator != "," and not self.is_by_record:
+            masks = (m | _is_beside_whole(*r) for m, r in zip(masks, self._readings, strict=True))
         if (ambiguous := self._first(masks)) is not None:
             cell, place = self._locate(ambiguous)
             low, high = sorted(each or 0.0 for each in readings(cell))
@@ -353,6 +340,13 @@ class CsvTable:
         name = self.names[column] if self.names and self.names[column] else column + 1
         place = f"{self.row_word} {self.line_numbers[row]}, column {name}"
         return self.rows[row][column].strip(), place
+
+
+def _is_beside_whole(point_S: Numbers, comma_S: Numbers) -> NDArray[np.bool_]:
+    """Find 1.250 in a column with 950. Without such a neighbour, all numbers have decimals."""
+    has_whole = ((point_S == comma_S) & (point_S != 0)).any()
+    is_doubtful_S: NDArray[np.bool_] = (abs(point_S - comma_S) > 0) & has_whole
+    return is_doubtful_S
 
 
 def find_columns(names: Sequence[str], wanted: Sequence[str]) -> list[int]:
@@ -471,8 +465,11 @@ def _table_of(
     samples = [(record.line, record.cells) for n, record in enumerate(kept) if n not in skipped]
     if not samples:
         raise JobError("The table has no rows below its header. Add the samples.")
-    notes += [*_empty_rows(body, width), *note_joined(source.joined_rows(kept)), *totals]
-    notes += _uneven_rows(samples, names)
+    spanning = [record for record in kept if record.last_line > record.line]
+    is_padded = source.is_padded()
+    joined = {record: source.could_be_rows(record, is_padded) for record in spanning}
+    notes += [*_empty_rows(body, width), *check_joined(joined, width), *totals]
+    notes += _check_widths(samples, names)
     repeats = [line for line, cells in samples if header and width > 1 and cells == header.cells]
     notes += note_lines(REPEATED_HEADER, repeats)
     rows = tuple(_fit_width(line, cells, width) for line, cells in samples)
@@ -566,25 +563,49 @@ def _empty_rows(body: Sequence[Record], width: int) -> list[str]:
     return note_lines(SKIPPED_AS_EMPTY, lines)
 
 
-def note_joined(joined: Sequence[Record]) -> list[str]:
-    """Return a warning about the records that `CsvText.joined_rows` has found."""
+def check_joined(could_be_rows: Mapping[Record, bool], width: int) -> list[str]:
+    """Refuse stray quotes that join rows, given the verdict on each record of several lines.
+
+    It is only a warning if another such record shows that the file has texts with line breaks, or
+    if a single column has no separators that could tell rows from such a text.
+    """
+    joined = [record for record, verdict in could_be_rows.items() if verdict]
     if not joined:
         return []
     spans = join_some([f"{record.line} to {record.last_line}" for record in joined], ", ")
-    return [
+    note = (
         f"Quotes join lines {spans} into one row{' each' if len(joined) > 1 else ''}. If these "
         "lines are separate rows, remove the quotes."
-    ]
+    )
+    if width > 1 and all(could_be_rows.values()):
+        raise JobError(f"{note} If they are one text, save the table as .xlsx, JSON or Parquet.")
+    return [note]
 
 
-def _uneven_rows(samples: Sequence[tuple[int, Cells]], names: Cells) -> list[str]:
-    """Report rows in which a missing or extra separator may have shifted the values."""
+def _check_widths(samples: Sequence[tuple[int, Cells]], names: Cells) -> list[str]:
+    """Refuse the rare rows in which a missing or extra separator may have shifted the values.
+
+    If many rows differ, the program that wrote them leaves out empty cells at the end.
+    """
     if not names:
         return []
-    usual = _usual(len(cells) for _, cells in samples)
+    most = max(_usual(len(cells) for _, cells in samples), len(names))
     needed = _filled_width(names)
-    lines = [n for n, cells in samples if not needed <= len(cells) <= max(usual, len(names))]
-    return note_lines(f"Check for shifted values, as the number of cells is not {needed}", lines)
+    uneven = {line: cells for line, cells in samples if not needed <= len(cells) <= most}
+    shifted = [line for line, cells in uneven.items() if len(cells) > 1]  # unlike a footnote
+    if 0 < len(shifted) <= max(1, MAX_SHIFTED_SHARE * len(samples)):
+        raise _wrong_width(shifted[0], len(uneven[shifted[0]]), needed)
+    text = f"Check for shifted values, as the number of cells is not {needed}"
+    return note_lines(text, [*uneven])
+
+
+def _wrong_width(line: int, num_cells: int, width: int) -> JobError:
+    remedy = "Put quotes around values that contain the separator."
+    if num_cells < width:
+        remedy = "Add a separator for each empty cell, so that no value moves to another column."
+    return JobError(
+        f"Line {line} has {num_cells} cells, but the table has {width} columns. {remedy}"
+    )
 
 
 def note_lines(text: str, lines: Sequence[int], word: str = "line") -> list[str]:
@@ -600,10 +621,7 @@ def _lines(records: Iterable[Record]) -> list[int]:
 def _fit_width(line: int, cells: Cells, width: int) -> Cells:
     """Add or remove empty cells at the end of a row, where spreadsheets differ."""
     if len(cells) > width and _filled_width(cells) > width:
-        raise JobError(
-            f"Line {line} has {_filled_width(cells)} cells, but the table has {width} columns. Put "
-            "quotes around values that contain the separator."
-        )
+        raise _wrong_width(line, _filled_width(cells), width)
     return cells[:width] + ("",) * (width - len(cells))
 
 
@@ -612,16 +630,14 @@ def _without_margins(table: CsvTable) -> CsvTable:
     names = table.names or ("",) * len(table.rows[0])
     used = [n for n, name in enumerate(names) if name or any(row[n].strip() for row in table.rows)]
     start, end = used[0], used[-1] + 1
-    notes = table.notes
     labels = {row[start].strip() for row in table.rows}
     is_index = len(labels) == len(table.rows) and all(
         label.isdecimal() or not is_number(label) for label in labels
     )
     if table.names and not names[start] and is_index:
         start += 1
-        notes += ("The first column has no name, so it is skipped as an index.",)
     rows = tuple(row[start:end] for row in table.rows)
-    return replace(table, names=table.names[start:end], rows=rows, notes=notes)
+    return replace(table, names=table.names[start:end], rows=rows)
 
 
 def _filled_width(row: Cells) -> int:
