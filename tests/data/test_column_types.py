@@ -12,7 +12,9 @@ from coterie.data.features.table_encoding import (
     encode,
     encode_labelled,
     known_values,
+    read_columns,
     read_values,
+    request_table,
     unfamiliar_values,
 )
 from coterie.data.features.table_fitting import SchemaOptions, fit_table
@@ -169,12 +171,25 @@ def warnings(column, cells):
 
 
 @pytest.mark.parametrize("zones", [("-05:00", "-04:00"), (" EST", " EDT"), ("", "")])
-def test_a_time_zone_that_training_lacked_is_reported(zones):
+def test_a_time_zone_that_training_lacked_is_refused(zones):
     cells = [f"{day} {n % 24:02}:00{zones[n % 2]}" for n, day in enumerate(DAYS)]
     column = fit(cells, split=Split("none"))
     assert column.kind == "date"
-    assert not warnings(column, [*cells, "", "2023-05-01 17:00"])
-    assert "in line 3, in a time zone" in warnings(column, ["", "2023-05-01T21:00:00.000Z"])
+    read_columns(table(x=[*cells, "", "2023-05-01 17:00"]), [column])
+    in_utc = ["", "2023-05-01T21:00:00.000Z"]
+    with pytest.raises(JobError, match="in line 3, in another time zone"):
+        read_columns(table(x=in_utc), [column])
+    with pytest.raises(JobError, match="in record 2, in another time zone"):
+        request_table({"x": in_utc}, [column], str)
+
+
+@pytest.mark.parametrize(
+    ("zones", "new"), [(("-05:00", "-05:00"), "-04:00"), (("-05:00", "+09:00"), "+02:00")]
+)
+def test_summer_time_and_local_times_of_many_zones_are_read_as_written(zones, new):
+    column = fit([f"{day} {n % 24:02}:00{zones[n % 2]}" for n, day in enumerate(DAYS)])
+    read_columns(table(x=[f"2023-05-01 17:00{new}"]), [column])
+    assert read(column, [f"2023-05-01 17:00{new}"]) == read(column, ["2023-05-01 17:00"])
 
 
 def test_dates_without_the_time_that_the_model_reads_are_reported():

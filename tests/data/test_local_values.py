@@ -136,9 +136,8 @@ def test_dates_without_a_year_have_no_weekday():
 def test_the_serial_dates_of_excel_are_read_among_dates_and_reported_alone():
     days = [date(2024, 1, 1) + timedelta(3 * n) for n in range(60)]
     serials = [(day - date(1899, 12, 30)).days for day in days]
-    spec, notes = fit([*days[:30], *serials[30:]], split=Split("none"))
+    spec, _ = fit([*days[:30], *serials[30:]], split=Split("none"))
     assert spec.columns[0] == fit(days, split=Split("none"))[0].columns[0]
-    assert "read as Excel's number for 2024-03-31" in notes
     spec, notes = fit(serials)
     assert spec.columns[0].kind == "number"
     assert "also Excel's number for 2024-01-01" in notes

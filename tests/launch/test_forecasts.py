@@ -171,8 +171,8 @@ def test_instants_are_read_in_any_time_zone(capsys):
     ]
     assert not capsys.readouterr().err
     write(t=[in_berlin(n).replace(tzinfo=None) for n in N[:60]], y=SALES[:60])
-    future(spec)
-    assert "is read as UTC" in capsys.readouterr().err
+    with pytest.raises(JobError, match="without a time zone"):
+        future(spec)
 
 
 @pytest.mark.parametrize("other", ["New\u00a0York", "new york", "New York\u200b"])
@@ -289,7 +289,7 @@ def test_a_plain_table_warns_about_later_dates():
     write(t=DAYS, y=SALES)
     assert "does not measure" in coterie("train t.csv --label y --epochs 1").output
     write("new.csv", t=DAYS[-1:] + 1)
-    assert "after the dates of the training data" in coterie("predict t new.csv").stderr
+    assert "outside the range of the training data" in coterie("predict t new.csv").stderr
 
 
 @pytest.fixture(scope="module")

@@ -102,7 +102,7 @@ def test_a_run_that_read_ids_as_numbers_resumes(monkeypatch):
         coterie("train t.csv --label y --epochs 1")
     coterie("train t.yaml --epochs 2 --resume")
     write("new.csv", a=[500], b=[1])
-    assert "its bins range" in coterie("predict t new.csv").stderr
+    assert "outside the range of the training data" in coterie("predict t new.csv").stderr
 
 
 def test_a_size_with_irregular_prices_stays_a_number():

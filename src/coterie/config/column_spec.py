@@ -101,7 +101,8 @@ class ColumnSpec(JobSection):
     utc: Flag | None = None
     """Whether times are converted to UTC. By default, they are read as they are written."""
     utc_offsets_h: list[Number] | None = None
-    """The time zones of the training data, as offsets from UTC. Any other causes a warning."""
+    """The time zones of the training data, as offsets from UTC. A time in another zone is
+    refused if the model reads the hour."""
     parts: list[DatePart] | None = None
     """The parts that are one-hot encoded. The default is the month, weekday and hour of a date,
     and the hour and minute of a time."""

@@ -42,6 +42,7 @@ REMEDY = "Correct the value, or leave it empty."
 ORDER_REMEDY = "If the year comes last, the job's column needs `order: dmy` or `order: mdy`."
 FAR_YEAR = 2050  # Earlier years may well be due dates, and not dates of birth.
 NUM_QUICK_CELLS = 30
+SUMMER_TIME_H = 1
 RECENT_SERIALS = 40_179, 47_848  # Excel's numbers for the years 2010 to 2030
 _PLAIN_NUMBER = re.compile(r"-?\d{1,7}([.,]\d+)?")
 _WORD_AND_YEAR = re.compile(r"[^\s\d.,/:-]{3}[^\d]{1,6}\d\d|\d{4}\W+[^\W\d]{3}")
@@ -105,21 +106,19 @@ def read_dates(
     return _read(table, name, parse, wanted, remedy)
 
 
-def note_serials(table: CsvTable, name: str, is_date: bool) -> Iterator[str]:
-    """Report Excel's numbers among dates, and a column of numbers that may all be such dates."""
+def note_serials(table: CsvTable, name: str) -> Iterator[str]:
+    """Report a column of numbers that may all be dates, as Excel counts them."""
     values_S = table.cells(name).readings[0]
     low, high = RECENT_SERIALS
-    if not is_date and (np.fmin.reduce(values_S) < low or np.fmax.reduce(values_S) > high):
+    if np.fmin.reduce(values_S) < low or np.fmax.reduce(values_S) > high:
         return
     rows = np.flatnonzero(~np.isnan(values_S))
     if len(rows) and (seconds := parse_serial(table.cells(name)[int(rows[0])])) is not None:
         day = np.datetime64(int(seconds), "s").astype("datetime64[D]")
-        found = f"The column {name} has {locate(table, name, rows[0])}, which is"
         yield (
-            f"{found} read as Excel's number for {day}."
-            if is_date
-            else f"{found} also Excel's number for {day}. If the column holds dates, replace its "
-            f"line in the job with `{{name: {name}, type: date}}`."
+            f"The column {name} has {locate(table, name, rows[0])}, which is also Excel's number "
+            f"for {day}. If the column holds dates, replace its line in the job with "
+            f"`{{name: {name}, type: date}}`."
         )
 
 
@@ -148,25 +147,44 @@ def fit_offsets(cells: Column) -> list[float]:
     return sorted({found for found in map(utc_offset_h, cells.distinct[0]) if found is not None})
 
 
-def note_other_times(table: CsvTable, column: ColumnSpec) -> Iterator[str]:
-    """Warn about a time zone that the training data lacked, and about dates that lack a time."""
+def check_time_zones(table: CsvTable, column: ColumnSpec) -> None:
+    """Raise JobError for a new time whose hour in the training data's time zone is unknown."""
     name = column.name
-    cells = table.cells(column.name)
+    cells = table.cells(name)
+    known_h = column.utc_offsets_h or []
+
+    def is_local(cell: str) -> bool:
+        return utc_offset_h(cell) is None and ":" in cell
+
+    def is_foreign(cell: str) -> bool:
+        if (offset_h := utc_offset_h(cell)) is None or offset_h in known_h:
+            return False
+        if not known_h or offset_h == 0:  # Programs convert to UTC whatever the local time is.
+            return True
+        has_many_zones = max(known_h) - min(known_h) > SUMMER_TIME_H
+        return not has_many_zones and abs(offset_h - known_h[0]) > SUMMER_TIME_H
+
     if column.utc:
-        rows = np.flatnonzero(cells.map(lambda cell: utc_offset_h(cell) is None, bool))
-        if len(rows) and column.utc_offsets_h != [0]:
-            yield (
-                f"The column {name} has {locate(table, name, rows[0])}, which is read as UTC. If "
-                "it is a local time, add its offset, such as +01:00."
+        if any(known_h) and len(rows := np.flatnonzero(cells.map(is_local, bool))):
+            raise JobError(
+                f"The column {name} has {locate(table, name, rows[0])}, without a time zone, but "
+                "the model needs one. Add the offset, such as +01:00, or Z for UTC."
             )
-    elif iso_seconds(cells) is None:
-        known = {None, *(column.utc_offsets_h or ())}
-        if len(rows := np.flatnonzero(cells.map(lambda c: utc_offset_h(c) not in known, bool))):
-            yield (
-                f"The column {name} has {locate(table, name, rows[0])}, in a time zone that the "
-                "training data did not name. Times are read as they are written, so convert them "
-                "if the training data is in another time zone."
-            )
+        return
+    if "hour" not in column.date_parts or iso_seconds(cells) is not None:
+        return
+    if len(rows := np.flatnonzero(cells.map(is_foreign, bool))):
+        raise JobError(
+            f"The column {name} has {locate(table, name, rows[0])}, in another time zone than "
+            "the training data has named, so its hour is ambiguous. Write the time on the clock "
+            "of the training data, without a time zone."
+        )
+
+
+def note_missing_times(table: CsvTable, column: ColumnSpec) -> Iterator[str]:
+    """Warn about dates that lack the time which the model reads."""
+    name = column.name
+    cells = table.cells(name)
     if column.years and "hour" in (column.parts or ()):
         dates = [cell for cell in sample_cells(cells) if not _is_gap(cell)]
         if dates and not any(":" in western_form(cell) for cell in dates):

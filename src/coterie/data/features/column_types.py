@@ -96,7 +96,6 @@ def infer_types(
             found[name] = of_dates(table, name, keys)
             if keys["type"] == "date" and found[name].keys.get("utc_offsets_h") == [0]:
                 found[name].keys["utc"] = True  # New times in other zones can then be converted.
-            notes += note_serials(table, name, is_date=True)
             continue
         is_code = is_classification if is_label else _has_codes(cells)
         wants_number = is_label and is_classification is False
@@ -112,7 +111,7 @@ def infer_types(
     for name, values in read_numbers(table, notations)[0].items():
         keys = {key: value for key, value in asdict(notations[name]).items() if value}
         found[name] = TypedColumn({"type": "number", **keys}, values)
-        notes += note_serials(table, name, is_date=False) if name != label else ()
+        notes += note_serials(table, name) if name != label else ()
     return {name: found[name] for name in table.names}, [*notes, *doubts]
 
 

@@ -27,7 +27,8 @@ from coterie.data.features.column_cells import (
     without_marks,
 )
 from coterie.data.features.column_dates import (
-    note_other_times,
+    check_time_zones,
+    note_missing_times,
     read_dates,
     read_times,
     with_english_months,
@@ -103,7 +104,7 @@ def read_columns(
     table: CsvTable, columns: Sequence[ColumnSpec]
 ) -> tuple[dict[str, NDArray[Any]], list[str]]:
     """Return the inputs that `input_specs` describes, and warnings, or raise JobError."""
-    table = without_marks(table, {column.name: column.missing for column in columns})
+    table = as_new_data(table, columns)
     values, notes = read_values(table, columns)
     values |= {c.name: as_objects(table.column(c.name)) for c in columns if not c.bins}
     return {name: values[name] for name in table.names if name in values}, notes
@@ -116,7 +117,15 @@ def request_table(
     names = tuple(column.name for column in columns if not column.bins)
     rows = tuple(zip(*(map(as_text, inputs[name]) for name in names), strict=True))
     table = CsvTable(names, rows, range(1, len(inputs[columns[0].name]) + 1), row_word="record")
-    return without_marks(table, {column.name: column.missing for column in columns})
+    return as_new_data(table, columns)
+
+
+def as_new_data(table: CsvTable, columns: Sequence[ColumnSpec]) -> CsvTable:
+    """Return new data without its marks for missing values, or raise JobError for its times."""
+    table = without_marks(table, {column.name: column.missing for column in columns})
+    for column in (each for each in columns if each.kind in ("date", "time")):
+        check_time_zones(table, column)
+    return table
 
 
 def request_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> Columns:
@@ -164,16 +173,25 @@ def _lists_ids(column: ColumnSpec) -> bool:
     return bool(column.factors or are_numbers) and not column.num_buckets
 
 
+def _is_out_of_range(values_S: NDArray[Any], column: ColumnSpec) -> NDArray[Any]:
+    low, *_, high = column.bins or column.years or ()
+    below = above = RANGE_MARGIN * (high - low)
+    if column.years:  # New data is usually later, so a trend that ends there matters at once.
+        values_S = as_years(values_S)
+        below, above = high - low, EDGE_ROUNDING * np.diff(column.years).min()
+    is_out_S: NDArray[Any] = (values_S < low - below) | (values_S > high + above)
+    return is_out_S
+
+
 def _note_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> list[str]:
     notes = []
-    for name, (low, *_, high) in ((each.name, each.bins) for each in columns if each.bins):
-        values_S = raw[name]
-        margin = RANGE_MARGIN * (high - low)
-        if len(rows := np.flatnonzero((values_S < low - margin) | (values_S > high + margin))):
+    for column in (each for each in columns if each.bins or each.years):
+        if len(rows := np.flatnonzero(_is_out_of_range(raw[column.name], column))):
+            found = f"{table.row_word} {table.line_numbers[int(rows[0])]}"
+            remedy = " For a time series, train with --forecast." if column.years else ""
             notes.append(
-                f"The column {name} has {values_S[rows[0]]:.12g} in {table.row_word} "
-                f"{table.line_numbers[int(rows[0])]}, but its bins range from {low:.12g} to "
-                f"{high:.12g}. The model reads numbers outside this range as its nearest edge."
+                f"The column {column.name} has a value in {found} that is outside the range of "
+                f"the training data. The model does not extrapolate.{remedy}"
             )
     for column in filter(_lists_ids, columns):
         indices_S = category_indices(raw[column.name], column.categories or ())
@@ -183,23 +201,8 @@ def _note_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -
                 f"{len(indices_S):,} rows, such as {locate(table, column.name, rows[0])}. It "
                 f"predicts them as for an average {column.name}."
             )
-    for name, years in ((each.name, each.years) for each in columns if each.years):
-        low, high = years[0], years[-1]
-        values_S = as_years(raw[name])
-        margin = high - low
-        if len(rows := np.flatnonzero((values_S < low - margin) | (values_S > high + margin))):
-            notes.append(
-                f"The column {name} has {locate(table, name, rows[0])}, which is far from the "
-                "dates of the training data. The model does not extrapolate their trend."
-            )
-        elif len(rows := np.flatnonzero(values_S > high + EDGE_ROUNDING * np.diff(years).min())):
-            notes.append(
-                f"The column {name} has {locate(table, name, rows[0])}, which is after the dates "
-                "of the training data. The model does not extrapolate their trend. For a time "
-                "series, train with --forecast."
-            )
     for column in (each for each in columns if each.kind in ("date", "time")):
-        notes += note_other_times(table, column)
+        notes += note_missing_times(table, column)
     return notes
 
 

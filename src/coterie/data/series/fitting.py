@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 from coterie.config.forecast_spec import METHODS, ForecastSpec
 from coterie.config.table_spec import TableSpec
 from coterie.data.features.column_cells import without_marks
-from coterie.data.features.column_dates import note_serials
 from coterie.data.features.column_types import TypedColumn, ignored, infer_types
 from coterie.data.features.dates import YEAR_S
 from coterie.data.features.missing_marks import fit_marks, note_marks
@@ -75,7 +74,6 @@ def fit_forecast(
     categorical = schema.categorical_among(table.names)
     inputs, notes = infer_types(used, label, False, date_order, categorical)
     inputs = {time: dates, **inputs}
-    notes += note_serials(table, time, is_date=True) if "period" not in dates.keys else ()
     for name in marks:
         inputs[name].keys["missing"] = marks[name]
     target = inputs.pop(label)

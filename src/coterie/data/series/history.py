@@ -237,8 +237,6 @@ class History:
             self._note_outliers(outliers, "The score includes those in the test period. ")
             if self._test_step - self.steps_R.min() < self.forecast.context:
                 self._note_short("the first forecasts have")
-            if len(rows_S) < num_rows:
-                self.notes.append(f"{num_rows - len(rows_S):,} rows without a past are not scored.")
         lags_SW, anchors_S, combined_S = anchored(lags_SW, simple_SM, self.forecast)
         labels_S = self.values[self.spec.label][rows_S] - anchors_S
         targets = np.column_stack([labels_S, combined_S, weights_S, simple_SM - anchors_S[:, None]])
@@ -283,8 +281,6 @@ class History:
             )
         if num_short:
             self._note_short(f"{num_short:,} of {len(parts):,} series have")
-        if len({steps_S[0] for _, steps_S, _ in parts}) > 1:
-            self.notes.append("The series end on different dates, and so do their forecasts.")
         rows_S, steps_S, lags_SW = map(np.concatenate, zip(*parts, strict=True))
         if self.steps_R.max() > steps_S.max():
             self.notes.append(f"Rows beyond the horizon of {forecast.horizon} get no forecast.")

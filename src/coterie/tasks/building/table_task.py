@@ -18,6 +18,7 @@ from coterie.config.column_spec import is_compact
 from coterie.config.table_spec import TableSpec
 from coterie.data.features.column_cells import without_marks
 from coterie.data.features.table_encoding import (
+    as_new_data,
     columns_beyond_bins,
     encode_labelled,
     known_values,
@@ -287,7 +288,7 @@ def read_datasets(
 def reading_history(path: Data, spec: TableSpec) -> Iterator[History]:
     """Yield the series of a forecast, and print the warnings that their use has caused."""
     with reading(path):
-        table = read_table(path, spec)
+        table = as_new_data(read_table(path, spec), spec.inputs)
         values, notes = read_values(table, spec.history_columns)
         yield (history := History(table, values, spec))
     notes += unfamiliar_values(table, values, spec.inputs)
