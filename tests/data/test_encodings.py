@@ -113,6 +113,18 @@ def test_the_encoding_of_the_run_applies_to_a_file_that_passes_for_utf8(tmp_path
     assert read_records(source.read_as(encoding), ["price"]).column("price") == ["5元"]
 
 
+@pytest.mark.parametrize(("word", "encoding"), [("男", "gb18030"), ("Да", "cp1251")])
+def test_the_encoding_of_the_run_applies_to_a_short_file(tmp_path, word, encoding):
+    source = write(tmp_path / "a.csv", f"city\n{word}\n", encoding)
+    assert choose_encoding([source], None)[0] == ""
+    assert choose_encoding([source], None, of_run=encoding)[0] == encoding
+
+
+def test_the_encoding_of_the_run_does_not_apply_to_a_file_in_another(tmp_path):
+    source = write(tmp_path / "a.csv", TEXTS["cp1251"], "cp1251")
+    assert choose_encoding([source], None, of_run="cp1252")[0] == "cp1251"
+
+
 @pytest.mark.parametrize("encoding", ["", "cp1251"])
 @pytest.mark.parametrize("end", ["дождь,3\n".encode("cp1251"), "дождь".encode()[:-1] + b",3\n"])
 def test_damaged_utf8_is_not_taken_for_another_encoding(tmp_path, end, encoding):

@@ -17,6 +17,8 @@ from PIL import Image
 import coterie
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import parse_job
+from coterie.data.samples.image_sets import list_training
+from coterie.data.samples.sample_files import expand_folder
 from coterie.errors import JobError
 from coterie.launch.jobs.image_job import image_job
 from coterie.rounds.agents.welcome import describe_work
@@ -112,20 +114,36 @@ def test_a_class_may_be_called_train():
 
 def test_whatever_is_skipped_or_doubtful_is_reported(capsys):
     write_images("photos", ["seg_a", "seg_b"])
-    shutil.copy("photos/seg_a/0.png", "photos/seg_b/copy.png")
-    task_keys()
-    assert "is a copy of" in capsys.readouterr().err
-
     for name in ("empty", "__MACOSX", ".cache"):
         Path("photos", name).mkdir()
     shutil.copy("photos/seg_a/1.png", "photos/loose.png")
-    Path("photos/seg_a/phone.heic").touch()
+    Path("photos/seg_a/notes.txt").touch()
     pages = [Image.new("L", (2, 2), level) for level in (0, 9)]
     pages[0].save("photos/seg_a/stack.tif", save_all=True, append_images=pages[1:])
     assert task_keys()["classes"] == ["seg_a", "seg_b"]
     warnings = capsys.readouterr().err
-    for text in ("no subfolder: loose.png.", "no images: empty.", "phone.heic", "stack.tif"):
+    for text in ("no subfolder: loose.png.", "notes.txt", "stack.tif"):
         assert text in warnings
+
+
+def test_images_in_another_format_are_refused_until_they_are_converted():
+    write_images("photos")
+    Path("photos/no/phone.HEIC").touch()
+    for read in (task_keys, lambda: expand_folder(Path("photos"))):
+        with pytest.raises(JobError, match=r"phone\.HEIC.*Convert"):
+            read()
+    Image.new("RGB", (8, 6)).save("photos/no/phone.jpg")
+    assert task_keys()["classes"] == ["007", "no"]
+
+
+def test_a_table_of_labels_is_read_in_the_named_encoding():
+    write_images("photos", ["all"], num=10)
+    rows = "".join(f"{n}.png,{'女' if n % 2 else 'x'}\n" for n in range(10))
+    Path("photos/labels.csv").write_bytes(f"file,sex\n{rows}".encode("gbk"))
+    run("train", "photos", "--label", "sex", "--encoding", "gbk", "--dry-run")
+    spec = coterie.load_job("photos.yaml").task
+    assert spec.classes == ["x", "女"]
+    assert {each.label for each in list_training(spec, Path("photos"))[0]} == {"x", "女"}
 
 
 @pytest.mark.parametrize(

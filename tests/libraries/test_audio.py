@@ -33,19 +33,17 @@ EXPECTED = {
     "wav cut": (2.2, [0.5, 1.5], "ends after 2.2 of the 4.0 s"),
     "wav from a pipe": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
     "wav with a size of 0": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
-    "wav with an outdated size": (2.0, [0.5, 1.5], "about 2.0 s after"),
-    "wav joined": (2.0, [0.5, 1.5], "about 2.0 s after"),
     "wav with a long tag": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
     "wav with NaN": (4.0, [0.5, 1.5, 2.5, 3.5], "skipped at 2.0 s"),
     "wav with six channels": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
     "wav from a telephone": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
-    "rf64 cut": (2.2, [0.5, 1.5], "bytes that its header"),
-    "w64 cut": (2.2, [0.5, 1.5], "bytes that its header"),
+    "rf64 cut": (2.2, [0.5, 1.5], "is incomplete"),
+    "w64 cut": (2.2, [0.5, 1.5], "is incomplete"),
     "aiff cut": (2.2, [0.5, 1.5], "ends after 2.2 of the 4.0 s"),
-    "caf cut": (2.2, [0.5, 1.5], "bytes that its header"),
+    "caf cut": (2.2, [0.5, 1.5], "is incomplete"),
     "flac cut": (2.59, [0.5, 1.5, 2.5], "ends after 2.6 of the 4.0 s"),
     "flac overwritten": (4.0, [0.5, 1.5, 2.52, 3.5], "Silence replaces 0.9 s"),
-    "ogg cut": (1.99, [0.5, 1.5], "no end mark"),
+    "ogg cut": (1.99, [0.5, 1.5], "is incomplete"),
     "ogg chained": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
     "ogg with a bad page": (4.0, [0.5, 3.5], "Silence replaces 2.0 s"),
     "ogg with a bad last page": (3.99, [0.5, 1.5, 2.5, 3.5], "Damaged pages"),
@@ -64,13 +62,13 @@ EXPECTED = {
     "mkv that starts at 100 s": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
     "mkv whose video is longer": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
     "mkv whose default is track 2": (4.0, [0.5, 1.5, 2.5, 3.5], "Only audio track 2 of 2"),
-    "wma cut": (2.18, [0.53, 1.53], "bytes that its header"),
-    "avi cut": (2.13, [0.5, 1.5], "bytes that its header"),
+    "wma cut": (2.18, [0.53, 1.53], "is incomplete"),
+    "avi cut": (2.13, [0.5, 1.5], "is incomplete"),
     "mpeg": (4.03, [0.53, 1.53, 2.53, 3.53], ""),
     "mpeg joined": (4.03, [0.53, 1.53, 2.54, 3.54], "timestamps jump at 2.0 s"),
-    "mpeg cut in a header": (2.09, [0.53, 1.53], "incomplete packet"),
-    "ts with a bad start": (3.89, [0.39, 1.39, 2.39, 3.39], "incomplete packet"),
-    "ts cut": (2.16, [0.53, 1.53], "incomplete packet"),
+    "mpeg cut in a header": (2.09, [0.53, 1.53], "is incomplete"),
+    "ts with a bad start": (3.89, [0.39, 1.39, 2.39, 3.39], "is incomplete"),
+    "ts cut": (2.16, [0.53, 1.53], "is incomplete"),
     "ts with a gap": (7.03, [0.53, 1.53, 5.53, 6.53], "Silence replaces 3.0 s"),
     "ts whose clock jumps": (4.03, [0.53, 1.53, 2.53, 3.53], "timestamps jump at 2.1 s"),
 }
@@ -87,10 +85,15 @@ def test_a_recording_is_read_as_ffmpeg_reads_it(name):
     assert bool(recording.warnings) == bool(warning)
 
 
-def test_a_recording_that_ffmpeg_cannot_read_is_refused():
-    (name,) = RECORDINGS.keys() - EXPECTED.keys()
-    with pytest.raises(JobError, match="damaged or is not audio"):
+@pytest.mark.parametrize("name", sorted(RECORDINGS.keys() - EXPECTED.keys()))
+def test_a_recording_that_ffmpeg_cannot_read_whole_is_refused(name):
+    problem = "about 2.0 s more" if name.startswith("wav") else "damaged or is not audio"
+    with pytest.raises(JobError, match=problem):
         audio.decode_audio(RECORDINGS[name](), RATE_HZ)
+
+
+def test_zeros_after_a_wav_file_are_no_sound():
+    assert audio.decode_audio(encode("wav") + bytes(10_000), RATE_HZ).warnings == []
 
 
 @pytest.mark.parametrize("form", CODECS)

@@ -135,11 +135,12 @@ def test_a_table_model_of_one_text_reads_lines(read, monkeypatch, whole_bytes):
     assert texts_of(read("a.txt", model=model)) == lines[:1]
 
 
-def test_a_misspelled_column_of_pairs_is_reported(read, capsys):
+def test_a_misspelled_column_of_pairs_is_refused(read):
     Path("a.csv").write_text("text,Text Pair\na,b\n")
     Path("a.jsonl").write_text('{"text": "a", "textPair": "b"}')
-    assert texts_of(read("a.csv", "a.jsonl")) == ["a", "a"]
-    assert capsys.readouterr().err.count("rename it to text_pair") == 2
+    for name in ("a.csv", "a.jsonl"):
+        with pytest.raises(JobError, match="rename it to text_pair"):
+            read(name)
 
 
 def test_a_text_of_megabytes_is_read_whole(read):

@@ -175,11 +175,11 @@ def test_a_folder_is_read_without_system_files_and_a_broken_image_is_named(train
     folder, images = train(shelf.Pictures), project / "images"
     images.mkdir()
     Image.new("L", (2, 2)).save(images / "x.png")
-    for name in ("._x.png", "Thumbs.db", "y.heic"):
+    for name in ("._x.png", "Thumbs.db", "y.xcf"):
         (images / name).write_bytes(b"\0\5\26\7")
     done = run("predict", folder, "images")
     assert [row["file"] for row in csv.DictReader(io.StringIO(done.stdout))] == ["images/x.png"]
-    assert "only image files are read: y.heic." in done.stderr
+    assert "only image files are read: y.xcf." in done.stderr
     (images / "z.png").write_bytes(b"no image")
     done = run("predict", folder, "images")
     assert done.exit_code == 2

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
+from coterie.config.data_names import Encoding
 from coterie.config.fields import CallableRef, Flag, Positive, omitted_if_none
 from coterie.config.precision import Precision
 from coterie.config.task_section import PretrainedSpec
@@ -51,6 +52,8 @@ class ImagesSpec(PretrainedSpec):
     """The column that holds the classes, if a table in `train` labels the images."""
     label_file: Name | None = None
     """That table, relative to `train`. It is needed only if several have the column."""
+    encoding: Encoding | None = None
+    """The encoding of that table, such as `gb18030`, if it is not in Unicode."""
     group_by: Name | None = None
     """Which images stay on one side of the split: `folders`, `none`, or a column of the table. By
     default, the data decides."""
@@ -106,7 +109,7 @@ class ImagesSpec(PretrainedSpec):
 
     _serialize = omitted_if_none(
         *("split_version", "revision", "freeze_batch_norm", "pixel_range"),
-        *("layout", "test_layout", "label_column", "label_file", "group_by"),
+        *("layout", "test_layout", "label_column", "label_file", "encoding", "group_by"),
     )
 
     @model_validator(mode="after")

@@ -136,12 +136,20 @@ def _is_unicode(content: bytes) -> bool:
     return _is_valid(content, "utf-8")
 
 
-def detect_encoding(content: bytes) -> str:
-    """Return the encoding of a file, or "" if it is in Unicode or chardet is unsure."""
+def detect_encoding(content: bytes, expected: str | None = None) -> str:
+    """Return the encoding of a file, or "" if it is in Unicode or chardet is unsure.
+
+    The `expected` encoding decides between the candidates of which chardet is unsure.
+    """
     if _is_unicode(content):
         return ""
     candidates, is_sure = _candidates(content)
-    return candidates[0] if is_sure and _is_valid(content, candidates[0]) else ""
+    if is_sure or not expected:
+        return candidates[0] if is_sure and _is_valid(content, candidates[0]) else ""
+    sample = b" ".join(sample_cells(content))
+    texts = {sample.decode(name, "replace") for name in candidates}
+    is_likely = sample.decode(expected, "replace") in texts
+    return expected if is_likely and _is_valid(content, expected) else ""
 
 
 def _candidates(content: bytes) -> tuple[list[str], bool]:

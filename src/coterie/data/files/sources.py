@@ -178,7 +178,7 @@ def choose_encoding(
         data: The files, which must not differ in their encoding.
         given: The encoding that the user has named, if any.
         of_run: The encoding of the data on which the model was trained. It applies to a file that
-            is valid UTF-8 only by chance, as it did in training.
+            is too short to show its own, or that is valid UTF-8 only by chance.
     """
     if given:
         try:
@@ -195,7 +195,7 @@ def choose_encoding(
             if not of_run and file.is_utf8():
                 continue
             content = file.read_bytes()
-        found = detect_encoding(content)
+        found = detect_encoding(content, of_run)
         if of_run and passes_for_unicode(content, of_run):
             found = of_run
         if not found or found == chosen:

@@ -13,8 +13,10 @@ import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 
+from coterie.errors import JobError
+
 COPY_AGAIN = "Copy the file again if it was cut off."
-INCOMPLETE_PACKET = f"The file has an incomplete packet. {COPY_AGAIN}"
+INCOMPLETE = f"The file is incomplete, so sound may be missing. {COPY_AGAIN}"
 # A program that writes to a pipe cannot go back to its header, and leaves a size such as these.
 UNKNOWN_SIZES = (range(1), range(0x7FFF0000, 0x80000100), range(0xFFFF0000, 1 << 32))
 ASF_HEADER = bytes.fromhex("3026b275")
@@ -42,10 +44,12 @@ MAX_CHUNKS = 1000
 
 
 def container_warning(content: bytes, is_transport_stream: bool = False) -> str:
-    r"""Return a warning if the file's structure shows that sound is missing or left out.
+    r"""Return a warning if the file's structure shows that sound is missing.
 
-    >>> container_warning(b"RIFF\xf8\x00\x00\x00AVI ").partition(".")[0]
-    'The file has 12 of the 256 bytes that its header announces'
+    Raise JobError if the file has sound that FFmpeg would leave out.
+
+    >>> container_warning(b"RIFF\xf8\x00\x00\x00AVI ").partition(",")[0]
+    'The file is incomplete'
     """
     with suppress(struct.error):
         if content.startswith(b"RIFF") and content[8:12] == b"WAVE":
@@ -56,11 +60,8 @@ def container_warning(content: bytes, is_transport_stream: bool = False) -> str:
             return _mpeg_warning(content)
         if is_transport_stream:
             return _transport_warning(content)
-        if (size_bytes := _announced_bytes(content)) > len(content) + 1:
-            return (
-                f"The file has {len(content):,} of the {size_bytes:,} bytes that its header "
-                f"announces. {COPY_AGAIN}"
-            )
+        if _announced_bytes(content) > len(content) + 1:
+            return INCOMPLETE
     return ""
 
 
@@ -126,11 +127,12 @@ def _wav_warning(content: bytes) -> str:
             if not is_named or other_start + other_size > len(content):
                 break
             end = other_start + other_size
-        if len(content) - end > MAX_TAG_BYTES and not content.startswith(b"ID3", end):
-            return (
-                f"The header announces {size / bytes_per_s:.1f} s, so about "
-                f"{(len(content) - end) / bytes_per_s:.1f} s after that are left out. Repair the "
-                "file with `ffmpeg -ignore_length 1 -i FILE repaired.wav`."
+        rest = content[end:].rstrip(b"\0")
+        if len(rest) > MAX_TAG_BYTES and not rest.startswith(b"ID3"):
+            raise JobError(
+                f"The header announces {size / bytes_per_s:.1f} s, but the file seems to hold "
+                f"about {(len(content) - end) / bytes_per_s:.1f} s more. Repair it with "
+                "`ffmpeg -ignore_length 1 -i FILE repaired.wav`."
             )
         break
     return ""
@@ -150,7 +152,7 @@ def _transport_warning(content: bytes) -> str:
     for size_bytes, sync in TS_PACKETS:
         if not len(content) % size_bytes and not content[sync::size_bytes].strip(b"G"):
             return ""
-    return INCOMPLETE_PACKET
+    return INCOMPLETE
 
 
 def _mpeg_warning(content: bytes) -> str:
@@ -165,7 +167,7 @@ def _mpeg_warning(content: bytes) -> str:
         elif code[1] != MPEG_END:
             end += 2 + int.from_bytes(fields[:2])
     is_whole = end <= len(content) and not content[end:].strip(b"\0\xff")
-    return "" if is_whole else INCOMPLETE_PACKET
+    return "" if is_whole else INCOMPLETE
 
 
 def _ogg_warning(content: bytes) -> str:
@@ -183,7 +185,7 @@ def _ogg_warning(content: bytes) -> str:
             return "Damaged pages of the file are left out. Copy the file again."
         is_last = bool(content[start + len(OGG_PAGE)] & OGG_LAST_PAGE_FLAG)
         start = end
-    return "" if is_last else f"The recording has no end mark. {COPY_AGAIN}"
+    return "" if is_last else INCOMPLETE
 
 
 def _has_right_checksum(page: bytes) -> bool:

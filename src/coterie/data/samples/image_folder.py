@@ -21,7 +21,6 @@ from coterie.data.samples.images import (
     DEEP_MODES,
     decode_image,
     list_images,
-    list_subfolders,
     on_white,
     read_image_file,
 )
@@ -92,9 +91,6 @@ def label_by_folders(
         raise JobError(f"The images in {folder} have no classes. {remedy}")
     reason = "their names have no class" if layout == NAME else "they are in no subfolder"
     notes = [f"Skipped because {reason}: {join_some(loose, ', ')}."] if loose else []
-    filled = {path.parts[len(folder.parts)] for path in paths}
-    if empty := [each.name for each in list_subfolders(folder) if each.name not in filled]:
-        notes.append(f"Skipped because they hold no images: {join_some(empty, ', ')}.")
     return sorted(images, key=lambda each: each.name), notes
 
 
@@ -168,34 +164,11 @@ def sample_ranges(images: Sequence[LabelledImage]) -> list[Range]:
     return [*filter(None, found)]
 
 
-def note_doubtful(
-    images: Sequence[LabelledImage], facts: Sequence[ImageFacts], is_distinct: bool = False
-) -> list[str]:
-    """Return warnings about files with several images, and about copies."""
+def note_stacks(images: Sequence[LabelledImage], facts: Sequence[ImageFacts]) -> list[str]:
+    """Return a warning about files with several images."""
     stacks = [image.name for image, each in zip(images, facts, strict=True) if each.has_frames]
     note = f"Only the first of several images is read from {join_some(stacks, ', ')}."
-    advice = (
-        "Copies stay on one side of the split."
-        if is_distinct
-        else "Remove copies, because they distort the accuracy on held-out images."
-    )
-    return [*([note] if stacks else []), *(f"{n}. {advice}" for n in _note_copies(images, facts))]
-
-
-def _note_copies(images: Sequence[LabelledImage], facts: Sequence[ImageFacts]) -> list[str]:
-    """Describe the identical files, if there are any."""
-    first: dict[bytes, Path] = {}
-    pairs = [
-        (original, image.path)
-        for image, each in zip(images, facts, strict=True)
-        if (original := first.setdefault(each.digest, image.path)) != image.path
-    ]
-    if not pairs:
-        return []
-    return [
-        f"{pairs[0][1]} is a copy of {pairs[0][0]}"
-        + (f", and there are {len(pairs):,} copies in all" if len(pairs) > 1 else "")
-    ]
+    return [note] if stacks else []
 
 
 def _digest(content: bytes) -> bytes:

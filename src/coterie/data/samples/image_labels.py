@@ -39,7 +39,7 @@ def label_tables(folder: Path) -> list[Path]:
     return sorted(found)
 
 
-def find_label_table(folder: Path, column: str) -> Path:
+def find_label_table(folder: Path, column: str, encoding: str | None = None) -> Path:
     """Return the table that has the label column, or else raise JobError."""
     if not (paths := label_tables(folder)):
         raise JobError(
@@ -48,7 +48,7 @@ def find_label_table(folder: Path, column: str) -> Path:
         )
     if len(paths) == 1:
         return paths[0]
-    names = {path: table.names for path in paths if (table := _try_to_read(path))}
+    names = {path: table.names for path in paths if (table := _try_to_read(path, encoding))}
     found = [path for path, own in names.items() if spelling(column) in map(spelling, own)]
     if not found:
         columns = list_columns([*dict.fromkeys(name for own in names.values() for name in own)])
@@ -63,10 +63,12 @@ def find_label_table(folder: Path, column: str) -> Path:
     return first
 
 
-def list_from_table(folder: Path, file: Path, column: str) -> tuple[list[LabelledImage], list[str]]:
+def list_from_table(
+    folder: Path, file: Path, column: str, encoding: str | None = None
+) -> tuple[list[LabelledImage], list[str]]:
     """Return the images that a table labels, and warnings about whatever is skipped."""
     paths = list_images(folder)[0]
-    table = _read(file, [column])
+    table = _read(file, [column], encoding)
     with reading(file):
         label = table.names[find_columns(table.names, [column])[0]]
         index = _index(paths, folder)
@@ -133,18 +135,18 @@ def refuse_other_labels(folder: Path, paths: Sequence[Path], classes: Mapping[Pa
         raise JobError(f"{doubts[-1]}. Name the column of the classes with --label.{other}")
 
 
-def _read(file: Path, needed: Sequence[str], unclear_as: str = "") -> CsvTable:
+def _read(file: Path, needed: Sequence[str], given: str | None, unclear_as: str = "") -> CsvTable:
     source = DataSource.of(file)
-    encoding, _ = choose_encoding([source], None)
+    encoding, _ = choose_encoding([source], given)
     source = source.read_as(encoding or unclear_as)
     return read_all_columns(source, needed, lambda names: [*filter(None, names)])
 
 
-def _try_to_read(file: Path) -> CsvTable | None:
+def _try_to_read(file: Path, encoding: str | None = None) -> CsvTable | None:
     """Read a table only to see whether it describes the images."""
     with suppress(JobError):  # A dataset may come with tables that have nothing to do with labels.
         # An unclear encoding must not hide the table. Latin-1 keeps different cells different.
-        return _read(file, [], unclear_as="latin-1")
+        return _read(file, [], encoding, unclear_as="latin-1")
     return None
 
 

@@ -26,8 +26,8 @@ def list_training(spec: ImagesSpec, folder: Path) -> Listing:
     if spec.label_column is None:
         return list_labelled(folder, spec.layout or CLASS)
     named = folder / spec.label_file if spec.label_file else None
-    file = named or find_label_table(folder, spec.label_column)
-    return list_from_table(folder, file, spec.label_column)
+    file = named or find_label_table(folder, spec.label_column, spec.encoding)
+    return list_from_table(folder, file, spec.label_column, spec.encoding)
 
 
 def list_known(
@@ -37,7 +37,8 @@ def list_known(
     if not column and spec and spec.label_column and label_tables(folder):
         column = spec.label_column
     if column:
-        return list_from_table(folder, find_label_table(folder, column), column)
+        encoding = spec.encoding if spec else None
+        return list_from_table(folder, find_label_table(folder, column, encoding), column, encoding)
     paths, notes = list_images(folder)
     inner = Folder.of(folder, [each.relative_to(folder).parts for each in paths]).unwrapped.path
     layouts = [each for each in (spec.test_layout, spec.layout) if each] if spec else []

@@ -32,6 +32,10 @@ STRIP_PIXELS = 1 << 22
 _huge_image = threading.Lock()
 
 IMAGES = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".tif", ".tiff", ".webp")
+UNREAD_IMAGES = (
+    *(".heic", ".heif", ".avif", ".jxl", ".jp2", ".jpe", ".ppm", ".pgm", ".pbm", ".tga", ".exr"),
+    *(".dcm", ".dng", ".cr2", ".cr3", ".nef", ".arw"),
+)
 LABEL_TABLES = (".csv", ".tsv", ".parquet", ".xlsx", ".jsonl")
 _SYSTEM_NAMES = {"__macosx", "thumbs.db", "desktop.ini", "@eadir", "$recycle.bin", "icon\r"}
 
@@ -254,13 +258,23 @@ def list_images(
     return images, [note] if others else []
 
 
-def list_subfolders(folder: Path) -> list[Path]:
-    """Return the folders directly inside a folder, without hidden and system folders."""
+def refuse_unread_images(folder: Path) -> None:
+    """Raise JobError for images in another format, unless each has a converted copy beside it."""
     try:
-        found = (path for path in folder.iterdir() if not _is_hidden(path) and path.is_dir())
-        return sorted(found, key=lambda path: path.name)
-    except OSError as error:
-        raise JobError(f"Cannot read the folder {folder}: {quoted(error)}. Check it.") from None
+        paths = sorted(visible_files(folder))
+    except OSError:  # `list_images` reports it.
+        return
+    converted = {path.with_suffix("") for path in paths if path.suffix.lower() in IMAGES}
+    unread = [
+        str(path.relative_to(folder))
+        for path in paths
+        if path.suffix.lower() in UNREAD_IMAGES and path.with_suffix("") not in converted
+    ]
+    if unread:
+        raise JobError(
+            f"{folder} has images in a format that is not supported: {join_some(unread, ', ')}. "
+            "Convert them to PNG or JPEG, or move them out of the folder."
+        )
 
 
 def _is_hidden(path: Path) -> bool:

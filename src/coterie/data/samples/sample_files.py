@@ -8,7 +8,7 @@ import sys
 import zipfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -32,7 +32,7 @@ from coterie.data.files.sources import reading as reading
 from coterie.data.files.table_folder import is_image_folder
 from coterie.data.samples.arrays import TensorSpec, fit_array
 from coterie.data.samples.audio import AUDIO
-from coterie.data.samples.images import IMAGES, list_images
+from coterie.data.samples.images import IMAGES, list_images, refuse_unread_images
 from coterie.data.samples.json_samples import JsonSamples, as_id, parse_json
 from coterie.data.tables.csv_table import (
     MAX_TITLE_ROWS,
@@ -49,6 +49,7 @@ from coterie.data.tables.records import (
     PARQUET,
     as_records,
     json_cells,
+    note_by_position,
     read_parquet,
     read_records,
 )
@@ -220,31 +221,26 @@ class FileReader:
         """Return a warning if only the model or only the table names its columns."""
         if len(table.rows[0]) == 1 or bool(self.columns) == bool(table.names):
             return []
-        if self.columns:
-            names = join_some(self.columns, ", ")
-            return [f"There is no header, so the columns are read as {names}."]
-        return [
-            "The model does not name its columns, so all columns are used in the order of the "
-            "file. To choose them by name, add --use 'columns=[NAME, ...]'."
-        ]
+        return [note_by_position(self.columns) if self.columns else note_file_order(table.names)]
 
-    def _note_unread_pair(self, names: Iterable[str]) -> list[str]:
-        """Return a warning if single texts are read beside a column such as `Text Pair`."""
+    def _refuse_unread_pair(self, names: Iterable[str]) -> None:
+        """Raise JobError if single texts would be read beside a column such as `Text Pair`."""
         if self._content != "text" or self.columns or len(self.specs) > 1:
-            return []
-        return [
-            f"The column {name} is not read. If the model reads pairs, rename it to text_pair."
-            for name in names
-            if re.fullmatch(r"\s*text[-_ ]?pair\s*", name, re.IGNORECASE)
-        ]
+            return
+        for name in names:
+            if re.fullmatch(r"\s*text[-_ ]?pair\s*", name, re.IGNORECASE):
+                raise JobError(
+                    f"The column {name} would not be read. If the model reads pairs, rename it to "
+                    "text_pair. To read single texts, add --use 'columns=[text]'."
+                )
 
     def _read_text_table(self, file: DataFile) -> Samples:
         wanted = self.text_columns
 
         def parse(text: str) -> CsvTable:
             table = parse_csv(text, wanted, texts=wanted, is_sheet=file.suffix == EXCEL)
-            notes = (*table.notes, *self._note_unread_pair(table.names))
-            return replace(table.select(wanted), notes=notes)
+            self._refuse_unread_pair(table.names)
+            return table.select(wanted)
 
         table = file.parse("a table", parse)
         rows = zip(table.line_numbers, table.rows, strict=True)
@@ -258,20 +254,19 @@ class FileReader:
         self._refuse_for_images("JSON")
         is_lines = file.suffix == ".jsonl"
 
-        def inputs(text: str) -> tuple[tuple[list[Any], int | None], list[str]]:
+        def inputs(text: str) -> tuple[list[Any], int | None]:
             found = parse_json(text, is_lines)
             values = found.inputs(self.specs, self.columns)
             first = found.content[0] if isinstance(found.content, list) else found.content
-            return values, self._note_unread_pair(first if isinstance(first, dict) else ())
+            self._refuse_unread_pair(first if isinstance(first, dict) else ())
+            return values
 
-        values, notes = file.parse("JSON", inputs)
-        warn(file, notes)
-        return self._fit(*values)
+        return self._fit(*file.parse("JSON", inputs))
 
     def _read_parquet(self, file: DataFile) -> Samples:
         self._refuse_for_images("a table")
         records = _as_json(as_records(read_parquet(file, None)))
-        warn(file, self._note_unread_pair(records[0]))
+        self._refuse_unread_pair(records[0])
         return self._fit(*JsonSamples(records).inputs(self.specs, self.columns))
 
     def _read_lines(self, file: DataFile) -> Samples:
@@ -297,6 +292,14 @@ class FileReader:
             raise JobError(
                 f"The model reads images, not {found}. Give image files, or pixels in a .npy file."
             )
+
+
+def note_file_order(names: Sequence[str]) -> str:
+    """Return the warning for a model that reads a vector of numbers from named columns."""
+    return (
+        f"The model does not name its columns, so it reads {join_some(names, ', ')} in the order "
+        "of the file. To choose them by name, add --use 'columns=[NAME, ...]'."
+    )
 
 
 def json_column(file: DataFile, column: str) -> list[Any]:
@@ -368,6 +371,8 @@ def expand_folder(path: Data, is_audio: bool = False) -> list[DataFile]:
     """Return the images or audio files below a folder, or else the files that a name means."""
     if not isinstance(path, Path) or not is_image_folder(path):
         return files_of(path)
+    if not is_audio:
+        refuse_unread_images(path)
     images, notes = list_images(path, AUDIO, "audio") if is_audio else list_images(path)
     warn(path, notes)
     return [DataFile(image, str(image)) for image in images]

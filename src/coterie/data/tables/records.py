@@ -48,7 +48,7 @@ def read_records(
 
     def select(table: CsvTable) -> CsvTable:
         if by_position and not table.names and len(table.rows[0]) == len(names):
-            note = f"There is no header, so the columns are read as {join_some(names, ', ')}."
+            note = note_by_position(names)
             return replace(table, names=tuple(names), notes=(*table.notes, note))
         return table.select(names)
 
@@ -60,6 +60,11 @@ def read_records(
         return _parse_table(file, file.read_unicode(), names, known, select)
 
     return kept_table(data, names, known) or _read_each(data, read)
+
+
+def note_by_position(names: Sequence[str]) -> str:
+    """Return the warning for a table without a header."""
+    return f"There is no header, so the columns are read as {join_some(names, ', ')}."
 
 
 def read_all_columns(data: Data, needed: Sequence[str], choose: Choose) -> CsvTable:

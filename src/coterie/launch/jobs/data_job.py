@@ -30,7 +30,7 @@ INHERITED_OPTIONS = (
     *("model", "ignore", "categorical", "objective"),
     *("missing", "date_order", "forecast"),
 )
-IMAGE_OPTIONS = ("label", "split_by_group")  # for a table that lies among the images
+IMAGE_OPTIONS = ("label", "encoding", "split_by_group")  # for a table that lies among the images
 
 
 class Objective(StrEnum):
@@ -163,7 +163,7 @@ class DataSettings:
             from coterie.launch.jobs.image_job import image_job, reading_keys
 
             validation = Path(self.validation) if self.validation else None
-            given = reading_keys(overrides, self.label, self.split_by_group)
+            given = reading_keys(overrides, self.label, self.split_by_group, self.encoding)
             return image_job(data.path, self.model, root, validation, given=given)
         from coterie.config.table_spec import TableSpec
         from coterie.data.features.table_fitting import SchemaOptions

@@ -27,7 +27,7 @@ from coterie.data.samples.image_folder import (
     class_numbers,
     image_name,
     label_by_folders,
-    note_doubtful,
+    note_stacks,
 )
 from coterie.data.samples.image_groups import find_image_groups
 from coterie.data.samples.image_labels import (
@@ -38,7 +38,7 @@ from coterie.data.samples.image_labels import (
 )
 from coterie.data.samples.image_sets import list_known
 from coterie.data.samples.image_split import has_new_images, scored_images, split_images
-from coterie.data.samples.images import list_images
+from coterie.data.samples.images import list_images, refuse_unread_images
 from coterie.data.samples.pixel_range import require_contrast, whole_range
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
@@ -50,7 +50,10 @@ HOLDOUT = 0.2
 MAX_HELD_OUT = 5000
 MAX_SIDE_PIXELS = 64  # for the small network, which should train in minutes on a CPU
 FINE_TUNING_ADAMW = "coterie.tasks.optimizers:fine_tuning_adamw"
-READING_KEYS = ("layout", "test_layout", "label_column", "label_file", "group_by", "pixel_range")
+READING_KEYS = (
+    *("layout", "test_layout", "label_column", "label_file"),
+    *("encoding", "group_by", "pixel_range"),
+)
 FINAL_RATE = 0.05  # the learning rate of the last epoch, relative to the first
 
 
@@ -75,6 +78,8 @@ def image_job(
         if (folder / split_name(file)).is_dir() and split_name(file) != file.stem:
             raise JobError(f"{file}: {problem} Use `coterie finetune` with a detector.")
         warn(file, [problem])
+    for each in filter(None, (folder, validation)):
+        refuse_unread_images(each)
     splits, train, keys = _read_training(folder, dict(given or {}))
     if len(classes := sorted({image.label for image in train})) < 2:
         raise JobError(f"{splits.train} has only one class, {classes[0]}. {CLASS_FOLDERS}")
@@ -96,7 +101,7 @@ def image_job(
     # The model comes first, because a wrong name should not wait for all images to be read.
     model_keys, optimizer = _choose_model(model, classes, root)
     facts = check_images([*train, *test])
-    warn(folder, note_doubtful([*train, *test], facts, is_distinct=test_folder is None))
+    warn(folder, note_stacks([*train, *test], facts))
     if test_folder is not None:
         test = [*itertools.compress(test, scored_images(train, test))]
     task["split_version"] = SPLIT_VERSION
@@ -111,12 +116,15 @@ def image_job(
     return {"task": task, "optimizer": optimizer, **schedule}, lines
 
 
-def reading_keys(overrides: Sequence[str], label: str = "", group: str = "") -> dict[str, Any]:
+def reading_keys(
+    overrides: Sequence[str], label: str = "", group: str = "", encoding: str = ""
+) -> dict[str, Any]:
     """Return the keys of the task with which the user has said how to read a folder."""
     own = [
         e for e in overrides if e.partition("=")[0].strip() in (f"task.{k}" for k in READING_KEYS)
     ]
-    keys = with_overrides({"task": {"label_column": label, "group_by": group}}, own)["task"]
+    named = {"label_column": label, "group_by": group, "encoding": encoding}
+    keys = with_overrides({"task": named}, own)["task"]
     return {k: v if k == "pixel_range" else str(v) for k, v in keys.items() if v not in ("", None)}
 
 
@@ -126,8 +134,9 @@ def _read_training(
     """Return a folder's splits, its training images, and the keys that say how it is read."""
     if column := keys.get("label_column"):
         named = keys.get("label_file")
-        file = folder / named if named else find_label_table(folder, column)
-        images, notes = list_from_table(folder, file, column)
+        encoding = keys.get("encoding")
+        file = folder / named if named else find_label_table(folder, column, encoding)
+        images, notes = list_from_table(folder, file, column, encoding)
         warn(folder, notes)
         check_classes(images, column)
         return Splits(folder), images, keys | {"label_file": image_name(file, folder)}
@@ -166,7 +175,7 @@ def _note_unused(tree: Folder, splits: Splits) -> list[str]:
 def _read_validation(
     folder: Path, task: Mapping[str, Any], classes: list[str]
 ) -> list[LabelledImage]:
-    keys = {key: task[key] for key in ("layout", "test_layout", "label_column") if key in task}
+    keys = {key: task[key] for key in READING_KEYS if key in task}
     images, notes = list_known(folder, classes, ImagesSpec.model_construct(**keys))
     warn(folder, notes)
     class_numbers(images, classes, folder)

@@ -71,7 +71,7 @@ def task_job(
     reads_text = kind in (ModelKind.ENCODER, ModelKind.SEQ2SEQ)
     allowed = SETTINGS | TEXT_SETTINGS if reads_text else SETTINGS
     allowed = allowed | {"objective"} if kind is ModelKind.ENCODER else allowed
-    allowed = allowed | {"label"} if kind is ModelKind.IMAGES else allowed
+    allowed = allowed | {"label", "encoding"} if kind is ModelKind.IMAGES else allowed
     _refuse_settings(settings, allowed, f"{model} is {kind}")
     assert data is not None, "only guests replace the data"
     validation = settings.fraction_or_file
@@ -89,7 +89,9 @@ def task_job(
         values["until"] = {"epochs": 10}
     else:
         folder = Path(validation) if isinstance(validation, str) else None
-        given = reading_keys(settings.overrides(), settings.label or "")
+        given = reading_keys(
+            settings.overrides(), settings.label or "", "", settings.encoding or ""
+        )
         values, lines = image_job(data.path, model, Path(), folder, settings.fraction, given)
     if settings.fraction:
         values["task"]["holdout"] = settings.fraction

@@ -12,11 +12,10 @@ from coterie.data.files.data_file import DataFile
 from coterie.data.files.pieces import Indivisible, pieces_of
 from coterie.data.files.sources import Data, files_of
 from coterie.data.files.table_folder import is_image_folder
-from coterie.data.samples.sample_files import RECORD_FILES, Samples, reading, warn
+from coterie.data.samples.sample_files import RECORD_FILES, Samples, note_file_order, reading, warn
 from coterie.data.tables.csv_table import find_columns
 from coterie.data.tables.records import read_all_columns
 from coterie.errors import JobError
-from coterie.runs.log.event_text import join_some
 from coterie.serving.inputs.input_forms import Form, read_files, reader_for
 
 if TYPE_CHECKING:
@@ -75,5 +74,5 @@ def input_columns(form: Form, path: DataFile, column: str) -> tuple[str, ...]:
         names = read_all_columns(top, [column], others).names
         if not names:
             raise JobError(f"The table has only the column {column}. Add the model's inputs.")
-    warn(path, [f"The model does not name its columns, so it reads {join_some(names, ', ')}."])
+    warn(path, [note_file_order(names)])
     return names

@@ -31,6 +31,7 @@ from coterie.data.samples.arrays import as_objects
 from coterie.data.samples.datasets import class_number
 from coterie.data.samples.image_folder import LabelledImage, class_numbers
 from coterie.data.samples.image_sets import list_known
+from coterie.data.samples.images import refuse_unread_images
 from coterie.data.samples.sample_files import reading, warn
 from coterie.data.samples.split_record import SPLIT_FILE, SplitRecord, contains
 from coterie.data.series.samples import ANCHOR, FIRST_METHOD, LABEL
@@ -301,6 +302,7 @@ def _list_images(
             f"{folder} is a folder, but {model.name} does not classify images. Name a labelled "
             "table instead."
         )
+    refuse_unread_images(folder)
     images, notes = list_known(folder, classes, spec, label)
     warn(folder, notes)
     return images
