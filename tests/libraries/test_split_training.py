@@ -26,6 +26,7 @@ from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 from coterie.model_split import max_in_flight
 from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.recorder import RunRecorder
+from coterie.split.planning.plan import NotEnoughMemory, plan_split
 from coterie.split.run.choice import is_split
 from coterie.split.run.whole_model import check_memory_limit
 from coterie.split.shards.causal_lm import CausalShard
@@ -142,6 +143,19 @@ def test_a_split_stops_if_one_example_does_not_fit(root, threads, monkeypatch):
     result = train(root, {"stages": 2})
     assert result.exit_code != 0
     assert "even with recomputation and one sample" in str(result.summary)
+
+
+def test_a_split_without_invitation_stops_if_no_smaller_plan_fits(root, threads, monkeypatch):
+    def plan_once(size, work, machines, num_stages, previous):
+        if previous is not None:
+            raise NotEnoughMemory("No plan fits.")
+        return plan_split(size, work, machines, num_stages, previous)
+
+    monkeypatch.setattr("coterie.split.training.placement.plan_split", plan_once)
+    run_out_of_memory(monkeypatch, lambda *_: threads.counts["step"] < 2)
+    result = train(root, {"stages": 2})
+    assert result.exit_code != 0
+    assert "No plan fits." in str(result.summary)
 
 
 def test_training_waits_for_memory_and_uses_agents_that_join(root, threads, on_one_device):

@@ -56,7 +56,8 @@ def _limits(machines: Sequence[StageMachine]) -> dict[str, int]:
 class Placement:
     """Decides which agent holds which shard, and loads the shards.
 
-    Unless it `expects_agents` from other machines, a first plan that does not fit is an error.
+    Unless it `expects_agents` from other machines, it is an error if the first plan does not fit,
+    or if no smaller one does after a stage has run out of memory.
     `narrow` leaves out the machines and the memory that other roles need.
     """
 
@@ -342,7 +343,8 @@ class Placement:
                 choice = await self._choose()
             except NotEnoughMemory as shortage:
                 absent = self._workers.absent()
-                if self.plan is None and not self._expects_agents:
+                may_recover = self.plan and (absent or obeys_limits(self.plan, self._work))
+                if not (may_recover or self._expects_agents):
                     raise
                 awaited = f"{', '.join(absent)} or another agent" if absent else "memory"
                 start = f"Training is waiting for {awaited}."
