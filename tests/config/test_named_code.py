@@ -57,3 +57,9 @@ def test_the_syntax_of_a_script_is_checked(tmp_path: Path) -> None:
     fields = {"task": None, "optimizer": None, "until": {}, "batch": 1, "script": script}
     with pytest.raises(JobError, match=r"Cannot import train.py: SyntaxError"):
         check_named_code(job(tmp_path, **fields))
+
+
+def test_an_object_without_a_name_is_not_looked_for_in_a_file(tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text(CODE)
+    (tmp_path / "this.py").write_text("")
+    check_named_code(job(tmp_path, "this.process:function"))

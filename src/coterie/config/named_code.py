@@ -27,15 +27,13 @@ def check_named_code(job: Job) -> None:
         _parse(root / job.script.path, job.script.path)
     for call in called_names(job):
         module, _, dotted = call.partition(":")
+        if module == THIS_PROCESS:
+            continue
         files = list(module_files(root, module))
         if files:
             if not MODULE_ID.fullmatch(call):
                 _check_name(call, dotted.partition(".")[0], files[-1])
-        elif not (
-            module == THIS_PROCESS
-            or _is_elsewhere(module.partition(".")[0])
-            or changes_imports(job)
-        ):
+        elif not (_is_elsewhere(module.partition(".")[0]) or changes_imports(job)):
             raise JobError(missing_module_text(module, root.resolve()))
 
 
