@@ -77,6 +77,17 @@ def cut(content, fraction=0.55):
     return content[: int(fraction * len(content))]
 
 
+def aac_offset(num_frames):
+    """Return where a frame begins. The sizes of frames depend on the CPU that encodes them."""
+    with av.open(io.BytesIO(encode("adts"))) as file:
+        return [packet.pos for packet in file.demux()][num_frames]
+
+
+def overwritten_aac():
+    content, start, stop = encode("adts"), aac_offset(30) + 7, aac_offset(46)
+    return content[:start] + b"\xaa" * (stop - start) + content[stop:]
+
+
 def spoil(content, at=0.5, fill=b"\xaa", num_bytes=600):
     start = int(at * len(content))
     return content[:start] + fill * num_bytes + content[start + num_bytes :]
@@ -157,8 +168,8 @@ RECORDINGS = {
     "ogg with a bad last page": lambda: spoil(encode("ogg"), 0.999, num_bytes=4),
     "aac mono then stereo": lambda: encode("adts", 2) + encode("adts", 2, layout="stereo"),
     "aac with two rates": lambda: encode("adts", 2, 44100) + encode("adts", 2),
-    "aac overwritten": lambda: spoil(encode("adts"), 0.4, num_bytes=1000),
-    "aac cut": lambda: cut(encode("adts"), 0.6),
+    "aac overwritten": overwritten_aac,
+    "aac cut": lambda: encode("adts")[: aac_offset(36) + 9],
     "m4a cut": lambda: cut(fast_mp4(), 0.7),
     "m4a without an index": lambda: cut(encode("mp4")),
     "m4a with bad packets": lambda: spoil_packets(fast_mp4(), 1.4, 2.0),

@@ -67,6 +67,8 @@ def vit_with_photos():
     yolos()
     shutil.rmtree("base")
     shutil.rmtree("coco/annotations")
+    Path("coco/train2017").rename("coco/cat")
+    Path("coco/val2017").rename("coco/dog")
     vit()
 
 
@@ -77,7 +79,7 @@ def vit_with_photos():
         (bert, "rows.csv", "rows.csv"),
         (t5, "rows.csv", "rows.csv"),
         (yolos, "coco", "coco/val2017"),
-        (vit_with_photos, "coco", "coco/val2017"),
+        (vit_with_photos, "coco", "coco/dog"),
     ],
 )
 def test_a_finished_run_does_not_need_its_base_model(save, data, inputs):

@@ -69,7 +69,8 @@ def stop(pool):
     assert exit_code == 0 or isinstance(pool, pools.TrainingStages)  # Its run is unfinished.
     assert pool.joined.wait(pools.PATIENCE_S) == 0
     assert pool.output("joined").endswith("has ended\n")
-    assert not local.is_running()
+    # After a crash of its owner, it is an orphan, which the system may reap much later.
+    assert not local.is_running() or local.status() == psutil.STATUS_ZOMBIE
 
 
 @contextmanager
