@@ -162,7 +162,7 @@ def commands() -> Iterator[str]:
     yield "# Commands"
     yield (
         "`RUN` is the name or the folder of a run. See also the "
-        "[exit codes](../guides/runs.md#exit-codes). `coterie --install-completion` sets up tab "
+        "[exit codes](../runs.md#exit-codes). `coterie --install-completion` sets up tab "
         "completion for your shell."
     )
     by_name = typer.main.get_command(cli.app).commands
@@ -239,7 +239,7 @@ def keys(root: type[BaseModel]) -> Iterator[str]:
 def job_keys() -> Iterator[str]:
     yield "# Job keys"
     yield (
-        "These are the keys of a [job file](../guides/job-file.md). Keys that name your code take "
+        "These are the keys of a [job file](../job-files.md). Keys that name your code take "
         "`module:function`, or `{call: module:function, with: {...}}` to pass arguments."
     )
     yield from keys(Job)
@@ -247,13 +247,13 @@ def job_keys() -> Iterator[str]:
 
 def cluster_keys() -> Iterator[str]:
     yield "# Cluster keys"
-    yield "A cluster file describes machines for [planning and simulation](../guides/planning.md)."
+    yield "A cluster file describes machines for [planning and simulation](../clusters.md#plan-before-you-have-the-machines)."
     yield from keys(Cluster)
 
 
 def guest_keys() -> Iterator[str]:
     yield "# Guest keys"
-    yield "A guest passes a file with these keys to [`--data`](../guides/federated.md)."
+    yield "A guest passes a file with these keys to [`--data`](../federations.md)."
     yield from keys(GuestDataFile)
 
 
@@ -263,13 +263,13 @@ def guest_keys() -> Iterator[str]:
 VARIABLES = {
     "Devices and processes": {
         "COTERIE_DEVICE": "The device of every command, such as `cpu`, also with `join --stay`.",
-        "COTERIE_PRECISION": "The [precision](../guides/machines.md#precision) of pretrained "
+        "COTERIE_PRECISION": "The [precision](../machines.md#precision) of pretrained "
         "models on this machine: `float32`, `bfloat16` or `float16`.",
         "COTERIE_KERNEL": "The CPU's kernel for [quantised weights]"
-        "(../guides/quantized-models.md): `int8`, `float32` or `portable`.",
+        "(../chat.md#generate-in-8-or-4-bits): `int8`, `float32` or `portable`.",
         "COTERIE_FORK": "With `off`, local agents on Linux are not forked from a process that has "
         "imported PyTorch.",
-        "COTERIE_INPUT_WORKERS": "The number of [workers](../guides/input.md) that read samples "
+        "COTERIE_INPUT_WORKERS": "The number of [workers](../job-files.md#your-own-datasets) that read samples "
         "ahead. The default is one for each core, up to 16, and 0 turns them off.",
         "COTERIE_KEEP_AWAKE": "With `off`, a working machine may sleep.",
         "COTERIE_LOG": "With `debug`, commands and agents log why they fell back to a slower path.",
@@ -295,9 +295,9 @@ VARIABLES = {
         "COTERIE_MEASUREMENTS": "The folder in which measurements and the digests of data files "
         "are kept for later runs, or `off`. The default is `~/.cache/coterie/measurements`.",
         "COTERIE_OBSERVE_WRITES": "With `off`, a joined machine runs queued jobs and real ranks "
-        "without the [filter that observes their files](limits.md#differences-from-a-direct-run), "
+        "without the [filter that observes their files](../limits.md#queued-jobs), "
         "so that they can use `sudo`.",
-        "COTERIE_IMAGE_CACHE": "The size limit of the [prepared images](../guides/input.md#images) "
+        "COTERIE_IMAGE_CACHE": "The size limit of the [prepared images](../tables-and-images.md#folders-of-images) "
         "on disk, such as `50GB`, or `off`. The default is 20 GiB.",
         "XDG_CONFIG_HOME": "The folder to use in place of `~/.config`.",
         "XDG_CACHE_HOME": "The folder to use in place of `~/.cache`.",
@@ -342,7 +342,7 @@ def environment() -> Iterator[str]:
 def recipes() -> Iterator[str]:
     yield "# Recipes"
     yield (
-        "A recipe is a named [strategy](../concepts/strategies.md), and `h` is its number of local "
+        "A recipe is a named [strategy](../strategies.md), and `h` is its number of local "
         "steps. `coterie.parse` shows the chain of transforms that a recipe stands for."
     )
     entries = []
@@ -370,10 +370,10 @@ def event_kinds() -> Iterator[str]:
     yield (
         "Each line of a run's `events.jsonl` is a JSON object with `seq` (from 0), `time_s` "
         "(Unix time), `kind`, and the fields of its kind. Readers should ignore kinds and fields "
-        "that they do not know. The [glossary](../concepts/glossary.md) explains older field names."
+        "that they do not know. The [glossary](../how-it-works.md#glossary) explains older field names."
     )
     yield (
-        "In a [long run](../guides/runs.md#long-runs), older events are merged. A merged event has "
+        "In a [long run](../runs.md#the-run-folder), older events are merged. A merged event has "
         "the field `merged`, which counts the events that it stands for, and `seq` then has gaps. "
         "A program that follows the log must open it again when it is replaced, and skip the "
         "values of `seq` that it has seen."
@@ -408,13 +408,13 @@ SERVER_METRICS = {
 def metrics() -> Iterator[str]:
     yield "# Prometheus metrics"
     yield (
-        "The [dashboard](../guides/dashboard.md#prometheus-and-grafana) exposes these metrics at "
+        "The [dashboard](../runs.md#the-dashboard) exposes these metrics at "
         "`/metrics`. All have the label `run`, and those of agents also have the label `agent`."
     )
     yield "\n".join(entry(f"coterie_{name}", "", text) for name, text in METRICS.items())
     yield "## Servers"
     yield (
-        "The metrics of [`coterie serve`](../guides/serving.md#metrics) also start with "
+        "The metrics of [`coterie serve`](../serving.md#send-requests) also start with "
         "`coterie_`, and have the label `model`. Several adapters share one label."
     )
     yield table(("Subject", "Metrics"), SERVER_METRICS.items())
@@ -438,10 +438,9 @@ def support() -> Iterator[str]:
     yield (
         "Coterie reports an error for the combinations below, or a warning for those that are "
         "marked as ignored. A script that shared batches do not support starts again with "
-        "[real ranks](../guides/script-modes.md) if it has not taken a step yet. Limits that "
-        "depend on the model or the request are in the guides, in "
-        "[Limits and special cases](limits.md), and in "
-        "[Special cases in scripts](script-limits.md)."
+        "[real ranks](../scripts.md#the-two-modes) if it has not taken a step yet. Limits that "
+        "depend on the model or the request are on the page of their topic, and in "
+        "[Limits](../limits.md)."
     )
     yield "## Jobs in a pool"
     yield "\n".join(f"- **Not supported:** {text}" for text in POOL_RESTRICTIONS)
