@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 
 import numpy as np
@@ -10,9 +11,12 @@ import pytest
 from coterie.data.samples.arrays import TensorSpec
 from coterie.serving.http.access import Access
 from coterie.serving.http.app import ServingApp
+from coterie.serving.http.body import BodyReader
 from coterie.serving.http.pages.files import ASSETS, file_response
 from coterie.serving.http.pages.results import MAX_VALUES, NO_PREDICTION
-from tests.support.asgi import SumModel, answer_of
+from coterie.serving.replicas.front import FrontApp
+from tests.support.asgi import SumModel, answer_of, ask
+from tests.support.failing_replicas import failing_replicas
 
 
 class Constant(SumModel):
@@ -63,6 +67,37 @@ def test_a_form_that_does_not_fit_is_refused(changes, named):
     response = submit(SumModel(), **changes)
     assert response.status == 400
     assert named in response.json["error"]
+
+
+def test_an_empty_text_is_refused():
+    response = submit(SumModel((TensorSpec("input", "BYTES", (-1,), "text"),)), " ")
+    assert response.json["error"] == "The field input is empty. Enter a text."
+
+
+def test_a_transform_of_records_gets_a_cell_for_each_column():
+    class Echo(SumModel):
+        columns = "weight", "job"
+
+        def predict(self, inputs):
+            return {"output": inputs["cells"]}
+
+    model = Echo((TensorSpec("cells", "BYTES", (-1, 2), "record"),))
+    [table] = submit(model, values={"job": "nurse", "weight": "85,5"}).json["tables"]
+    assert table["rows"] == [["85.5", "nurse"]]
+
+
+def test_the_pages_work_through_a_front_server():
+    async def ask_front():
+        front = FrontApp("sums", None, BodyReader(1 << 20, 1 << 20), Access())
+        replicas = failing_replicas({"own": ServingApp(SumModel())}, num_parts=1000)
+        async with replicas as front.router:
+            body = {"model": "sums", "values": {"input": "[1, 2, 3]"}}
+            script = await ask(front, "GET", "/page/predict.js")
+            return script, await ask(front, "POST", "/page/predict", body)
+
+    script, result = asyncio.run(ask_front())
+    assert script.headers[b"content-type"].startswith(b"text/javascript")
+    assert result.json["tables"][0]["rows"] == [["6.0", "-6.0"]]
 
 
 def test_only_logits_get_probabilities():

@@ -27,8 +27,8 @@ from coterie.serving.http.descriptions import can_chat
 from coterie.serving.http.events import EMIT, PROGRESS, Emit, send_with_events
 from coterie.serving.http.metrics import render_metrics
 from coterie.serving.http.open_inference import InferPlan, OpenInference
-from coterie.serving.http.pages.form import form_fields, read_submission
-from coterie.serving.http.pages.results import describe_result, describe_weights
+from coterie.serving.http.pages.form import describe_page, read_submission
+from coterie.serving.http.pages.results import describe_result
 from coterie.serving.http.response import (
     API_PATHS,
     OCTETS,
@@ -326,12 +326,9 @@ class ServingApp:
             outputs = await self._predict(shown, inputs)
         finally:
             self.bodies.release(body)
-        tables, notices = describe_result(outputs, shown, len(next(iter(inputs.values()))))
-        warnings = [*notes, *input_warnings(inputs, model), *notices]
+        result = await asyncio.to_thread(describe_result, inputs, outputs, shown, notes)
         self.figures.add_response(time.perf_counter() - start_s)
-        return json_response(
-            {"weights": describe_weights(model), "tables": tables, "warnings": warnings}
-        )
+        return json_response(result)
 
     def _all_routes(self, model: ServedModel) -> Routes:
         routes: Routes = {}
@@ -346,7 +343,7 @@ class ServingApp:
         api = ClientApis(model, getattr(model, "async_engine", None), self._predict)
         for path in API_PATHS:
             routes[path] = {"POST": partial(self._client_api, api, path)}
-        routes["/page/model"] = reading(partial(_describe_for_page, model))
+        routes["/page/model"] = reading(lambda: json_response(describe_page(model)))
         routes["/page/predict"] = {"POST": partial(self._predict_form, model)}
         return routes | server_routes(
             model, self.limits.max_body_bytes, self._readiness, self._metrics, self._is_live
@@ -369,19 +366,6 @@ class ServingApp:
         await receive()
         self.close()
         await send({"type": "lifespan.shutdown.complete"})
-
-
-def _describe_for_page(model: ServedModel) -> Response:
-    """Return what either page needs to know about the served models."""
-    names = [each.name for each in served_models(model)]
-    return json_response(
-        {
-            "names": names,
-            "weights": describe_weights(model) if len(names) == 1 else "",
-            "fields": form_fields(model),
-            "hasChatTemplate": getattr(model, "applies_template", False),
-        }
-    )
 
 
 def _as_refusal(error: Exception) -> Refusal:

@@ -22,11 +22,12 @@ from coterie.data.samples.arrays import TensorSpec, as_objects, fit_array
 from coterie.data.tables.csv_table import CsvTable
 from coterie.data.tables.records import read_records
 from coterie.errors import JobError
+from coterie.serving.http.pages.results import describe_weights
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.table_responses import table_columns
 from coterie.serving.http.tensors import array_from_json, parse_json
 from coterie.serving.inputs.input_forms import input_forms
-from coterie.serving.models.model import RERANKING, Arrays, ServedModel
+from coterie.serving.models.model import RERANKING, Arrays, ServedModel, served_models
 from coterie.serving.models.results_model import task_name
 
 HISTORY, TEXT, TEXT_PAIR = "history", "text", "text_pair"
@@ -47,7 +48,18 @@ class Field:
     shape: Sequence[int] = ()  # of one sample of numbers, with -1 for any size
 
 
-def form_fields(model: Any) -> list[Field]:
+def describe_page(model: ServedModel) -> dict[str, Any]:
+    """Return what either page needs to know about the served models."""
+    names = [each.name for each in served_models(model)]
+    return {
+        "names": names,
+        "weights": describe_weights(model) if len(names) == 1 else "",
+        "fields": _form_fields(model),
+        "hasChatTemplate": getattr(model, "applies_template", False),
+    }
+
+
+def _form_fields(model: Any) -> list[Field]:
     """Return the fields with which a user enters one sample, or the history of a forecast."""
     first = model.inputs[0]
     if _is_forecast(model):
@@ -94,7 +106,7 @@ def _tensor_field(spec: TensorSpec) -> Field:
 
 def read_submission(body: bytes, model: ServedModel) -> tuple[Arrays, list[str]]:
     """Return the model's inputs and the reader's warnings, or raise `Refusal`."""
-    fields = form_fields(model)
+    fields = _form_fields(model)
     match parse_json(body):
         case {"model": model.name, "values": dict(sent)} if {*sent} == {f.name for f in fields}:
             values = {field.name: _text_or_file(field, sent[field.name]) for field in fields}
@@ -134,9 +146,15 @@ def _read_values(values: Values, model: Any) -> tuple[Arrays, list[str]]:
         return {first.name: cells}, notes
     if not _may_read_pairs(model):
         return {spec.name: _read_tensor(values[spec.name], spec) for spec in model.inputs}, []
-    if values[TEXT_PAIR] or len(first.shape) > 1:
-        return {name: as_objects([text]) for name, text in values.items()}, []
-    return {first.name: as_objects([values[TEXT]])}, []
+    if values[TEXT_PAIR].strip() or len(first.shape) > 1:
+        return {name: _one_sample(name, text) for name, text in values.items()}, []
+    return {first.name: _one_sample(TEXT, values[TEXT])}, []
+
+
+def _one_sample(name: str, value: str | bytes) -> NDArray[Any]:
+    if isinstance(value, str) and not value.strip():
+        raise JobError(f"The field {name} is empty. Enter a text.")
+    return as_objects([value])
 
 
 def _read_history(value: str | bytes, model: Any) -> CsvTable:
@@ -152,7 +170,7 @@ def _read_history(value: str | bytes, model: Any) -> CsvTable:
 
 def _read_tensor(value: str | bytes, spec: TensorSpec) -> NDArray[Any]:
     if spec.datatype == "BYTES":
-        return fit_array([value], spec)
+        return _one_sample(spec.name, value)
     try:
         numbers = orjson.loads(value)
     except orjson.JSONDecodeError:

@@ -8,11 +8,10 @@ from typing import Any
 
 import numpy as np
 
-from coterie.serving.http.table_responses import table_columns
+from coterie.serving.http.table_responses import input_warnings, table_columns
 from coterie.serving.http.uploads import outputs_by_row
 from coterie.serving.models.model import NOTICE, Arrays, ServedModel
 from coterie.serving.outputs.class_predictions import (
-    PREDICTION,
     PROBABILITY,
     Prediction,
     as_rows,
@@ -43,24 +42,24 @@ def describe_weights(model: ServedModel) -> str:
     return f"Weights from training step {model.version}" if is_step else ""
 
 
-def describe_result(outputs: Arrays, model: Any, num_samples: int) -> tuple[list[Table], list[str]]:
-    """Return the tables for a model's outputs, and the warnings about them."""
-    warnings = [text.strip() for text in outputs.get(NOTICE, ()) if text]
-    outputs = {name: each for name, each in outputs.items() if name != NOTICE}
+def describe_result(
+    inputs: Arrays, outputs: Arrays, model: Any, notes: Sequence[str]
+) -> dict[str, Any]:
+    """Return the tables for a model's outputs, and the reader's `notes` with all other warnings."""
+    notices = [text.strip() for text in outputs.get(NOTICE, ()) if text]
+    warnings = [*notes, *input_warnings(inputs, model), *notices]
+    num_samples = len(next(iter(inputs.values())))
     if not table_columns(model):  # A forecast or a recommender has its own number of rows.
         outputs = outputs_by_row(outputs, model, num_samples)
     fields = getattr(getattr(model, "hub_task", None), "fields", ())
-    results = {name: outputs[name] for name in fields if name in outputs}
+    # The logits of a task would hide its results.
+    shown = {name: outputs[name] for name in fields if name in outputs} or outputs
     logits: frozenset[str] = getattr(model, "logits", frozenset())
-    columns = class_columns(results or outputs, model.class_names, logits, num_samples == 1)
-    rows = [*as_rows(columns)]
-    if any(
-        name.endswith(PREDICTION) and None in columns[name] for name in columns.keys() - outputs
-    ):
+    rows = [*as_rows(class_columns(shown, model.class_names, logits, num_samples == 1))]
+    if any(not np.isfinite(shown[name].max(axis=1)).all() for name in logits & shown.keys()):
         warnings.append(NO_PREDICTION)
-    if len(rows) != 1:
-        return [_table("", rows)], warnings
-    return _tables_of_sample(rows[0], logits, fields), warnings
+    tables = _tables_of_sample(rows[0], logits, fields) if len(rows) == 1 else [_table("", rows)]
+    return {"weights": describe_weights(model), "tables": tables, "warnings": warnings}
 
 
 def _tables_of_sample(
