@@ -88,10 +88,9 @@ def chat(
 ) -> None:
     """Chat with a language model.
 
-    RUN can also be a model folder, an adapter folder, a GGUF file or a name on the Hub. Each line
-    of standard input is one message. Ctrl-C stops a response, `/clear` starts a new conversation,
-    and `/exit` or Ctrl-D ends the chat. If the model has a vision encoder, `/image FILE` adds an
-    image to the next message.
+    RUN can also be an adapter's folder or a GGUF file. Each line of standard input is one message.
+    Ctrl-C stops a response, `/clear` starts a new conversation, and `/exit` or Ctrl-D ends the
+    chat. If the model has a vision encoder, `/image FILE` adds an image to the next message.
 
         coterie chat support
         coterie chat support "How do I reset my password?"
