@@ -19,6 +19,7 @@ from itertools import dropwhile
 from pathlib import Path
 
 import pytest
+import torch
 import typer
 import yaml
 from safetensors.torch import load_file
@@ -291,6 +292,7 @@ def test_script_tutorial(folder, capsys):
     script = blocks(TUTORIALS["pytorch_script"], "python")[0].replace("epochs(15)", "epochs(1)")
     (registering,) = (b for b in blocks(DOCS / "own-loop.md", "python") if "register_state" in b)
     Path("train.py").write_text(script.replace("for epoch in", f"{registering}for epoch in"))
+    torch.manual_seed(0)
     assert runpy.run_path("train.py")["accuracy"] > 0.5
     assert capsys.readouterr().out.startswith("epoch 0: accuracy")
 
