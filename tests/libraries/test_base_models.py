@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from coterie.errors import CoterieError, JobError
 from coterie.launch.jobs.model_kind import check_purpose
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE
 from coterie.runs.folder.overview import delete_run
-from coterie.serving.loading.load import say_once
+from coterie.serving.loading.load import load_trained, say_once
 from coterie.serving.loading.source import Source
 from coterie.tasks.outputs import own_loss
 from tests.libraries.task_models import SIZES, TEXTS, bert, t5, yolos
@@ -232,6 +233,32 @@ def test_a_model_for_another_task_says_so_and_keeps_its_outputs(capsys):
     expected = model(torch.tensor([[3, 4, 5]])).to_tuple()
     found = torch.tensor([*row.values()])
     torch.testing.assert_close(found, torch.cat(expected).detach())
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_agents_pass_on_that_a_model_is_for_another_task(capsys):
+    model = transformers.BertForQuestionAnswering(transformers.BertConfig(vocab_size=32, **SIZES))
+    save_with_words(model.eval(), Path("base"))
+    Path("new.csv").write_text("text\nw3 w4 w5\n")
+    say_once.cache_clear()
+    coterie.predict("base", "new.csv", agents=2)
+    assert capsys.readouterr().err.count("base is a model for question answering") == 1
+
+
+def test_the_run_of_a_script_refuses_a_configuration_that_has_changed_since():
+    config = transformers.BertConfig(vocab_size=32, **SIZES)
+    save_with_words(transformers.BertForSequenceClassification(config), Path("base"))
+    data = [{"input_ids": torch.tensor([3 + n, 4]), "labels": n % 2} for n in range(4)]
+    task = coterie.Supervised("run", own_model, data, data, loss=own_loss)
+    coterie.train(task, partial(torch.optim.SGD, lr=0.1), 2, {"steps": 1}, root=".", show=bool)
+    as_script = replace(Source.find("run"), job=None)
+    config.hidden_act = "relu"
+    config.save_pretrained("base")
+    with pytest.raises(CoterieError, match=r"config\.json of the base model base has changed"):
+        load_trained(as_script, "best", model=own_model)
+    os.utime("base/config.json", (0, 0))  # The script itself has saved it.
+    load_trained(as_script, "best", model=own_model)
 
 
 def test_transformers_has_the_lists_of_the_released_tasks():

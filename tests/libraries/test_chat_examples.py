@@ -134,7 +134,17 @@ def test_the_validation_split_keeps_the_turns_of_a_conversation_together(tmp_pat
     assert (len(data.train), len(data.validation), data.notes) == (80, 1, ())
     data = load_examples(path, tokenizer, 200, 0.0)
     assert len(data.train) == 80
-    assert "measured on training data" in data.notes[0]
+    assert "Nothing is held out" in data.notes[0]
+
+
+def test_a_validation_file_within_the_training_data_is_refused(tmp_path):
+    records = [chat(f"q{n}", f"{n}") for n in range(12)]
+    path, tokenizer = write(tmp_path, *records), byte_tokenizer()
+    part = write(tmp_path, *records[:3], name="v.jsonl")
+    with pytest.raises(JobError, match="trained on every validation record"):
+        load_examples(path, tokenizer, 200, part)
+    assert len(load_examples(path, tokenizer, 200, 0.25).validation) == 3
+    assert "12 of 12 validation records" in load_examples(path, tokenizer, 200, path).notes[0]
 
 
 def test_tool_calls_are_trained_on_or_refused(tmp_path):

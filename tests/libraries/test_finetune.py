@@ -38,10 +38,12 @@ def test_a_base_model_learns_to_respond_and_to_stop():
 
 
 @pytest.mark.slow
-def test_a_comparison_is_optional_and_cannot_fail_the_run(monkeypatch):
+def test_a_comparison_is_optional_and_fails_only_a_run_that_needs_it(monkeypatch):
     monkeypatch.setattr("coterie.launch.evaluation.probes.probe_result", lambda *_: 1 / 0)
     summary, screen = finetune("--steps=1", "--agents=1")
     assert (summary["steps"], "The comparison has failed" in screen) == (1, True)
+    error = finetune("--steps=1", "--agents=1", "--full")[0]["error"]
+    assert "may be worse than its starting point" in error
     monkeypatch.setattr("coterie.launch.evaluation.probes.probe_start", lambda *_: 1 / 0)
     summary, screen = finetune("--steps=1", "--agents=1", "--no-compare")
     assert (summary["steps"], "compar" in screen.replace(str(Path.cwd()), "")) == (1, False)

@@ -14,5 +14,5 @@ def test_the_job_pins_the_dataset_and_uses_its_validation_split():
     options = ["--columns=prompt=x,response=y", "--steps=1", "--agents=1"]
     summary, screen = finetune(*options, arguments=f"base {NAME}#en")
     assert summary["steps"] == 1
-    assert "10 of 10 validation records are also trained on" in screen
+    assert " 10 for validation" in screen
     assert load_job("sales.yaml").task.validation == f"{NAME}@{OLD}#en/validation"

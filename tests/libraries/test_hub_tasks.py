@@ -337,10 +337,10 @@ def test_a_doubtful_label_gets_no_score(head, label, problem):
         coterie.evaluate("model", table(text=["w3"], label=[label]))
 
 
-def test_an_id_may_have_the_name_of_a_field_of_the_task(capsys):
+def test_an_id_does_not_replace_a_field_of_the_task():
     save_bert("Sequence", "ab", problem_type="multi_label_classification")
-    (row,) = coterie.predict("model", table(text=["w3"], labels=["mine"]), id="labels")
-    assert (row["labels"], "replaces the field" in capsys.readouterr().err) == ("mine", True)
+    with pytest.raises(JobError, match="own column labels"):
+        coterie.predict("model", table(text=["w3"], labels=["mine"]), id="labels")
 
 
 def test_a_tagger_says_that_a_pair_gets_no_entities():

@@ -148,13 +148,11 @@ def test_a_table_holds_only_the_embedding_and_json_holds_all_outputs(tmp_path):
     assert np.allclose(table, [each["sentence_embedding"] for each in found], atol=1e-5)
 
 
-def test_a_module_that_cannot_be_applied_is_reported(tmp_path, capsys):
+def test_a_module_that_cannot_be_applied_is_refused(tmp_path):
     save(tmp_path, bert("BertModel"))
     list_modules(tmp_path, "LSTM")
     with pytest.raises(JobError, match=r"LSTM.*pooling=false"):
-        open_model(tmp_path, device="cpu", use={"pooling": True})
-    assert open_model(tmp_path, device="cpu").outputs[0].name == "last_hidden_state"
-    assert "no sentence_embedding" in capsys.readouterr().err
+        open_model(tmp_path, device="cpu")
     assert open_model(tmp_path, use={"pooling": False}).outputs[0].name == "last_hidden_state"
 
 

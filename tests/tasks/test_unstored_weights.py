@@ -91,7 +91,30 @@ def test_a_buffer_may_be_rounded_but_not_replaced():
     pinned = pin_unstored(InBuffer().bfloat16())
     assert check(InBuffer(), pinned) == ""
     replace_base()
-    assert "values of table" in check(InBuffer(), pinned)
+    with pytest.raises(CheckpointError, match="values of table"):
+        check(InBuffer(), pinned)
+
+
+class Shuffled(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 2)
+        self.order = torch.randperm(4)
+        self.scratch = torch.rand(4, 4)
+
+    def forward(self, inputs):
+        self.scratch.copy_(inputs)
+        return super().forward(self.scratch[:, self.order])
+
+
+def test_a_changed_tensor_is_refused_only_if_the_outputs_depend_on_it():
+    pinned = pin_unstored(model := Shuffled())
+    model.scratch += 1
+    assert check(model, pinned) == ""
+    model.order = order = model.order.flip(0)
+    expected = order.tolist()
+    with pytest.raises(CheckpointError, match="values of order are"):
+        check(model, pinned)
+    assert model.order.tolist() == expected
 
 
 def test_weights_that_the_model_does_not_read_may_change():

@@ -324,7 +324,10 @@ class Finetuning(ReadyJob):
         try:
             if self.compares:
                 fields, lines = self._compare(run_folder)
-        except Exception as error:  # The run is complete, so nothing may make it look failed.
+        except Exception as error:
+            is_verdict = not self.prepared.spec.lora and self.before and self.before.losses
+            if is_verdict and not outperformed_step(run_folder / BEST_FILE):
+                raise _unverified(error, run_folder) from error
             lines.append(_failure_warning(error))
         advice = f"Talk to the model with: coterie chat {shell_words(run_folder)}"
         if self.serve_options is not None:
@@ -368,8 +371,8 @@ class Finetuning(ReadyJob):
 def show_logged_comparison(job: Job, write_output: WriteOutput, run_folder: Path) -> dict[str, Any]:
     """End the run of a job file with its comparison, and return fields for the JSON summary."""
     assert isinstance(job.task, LanguageModelSpec)
+    closing = _measure_if_unlogged(job, run_folder)
     try:
-        closing = _measure_if_unlogged(job, run_folder)
         fields, lines = closing_report(job.task, job.root, run_folder, closing)
         lines = [*withhold_if_worse(closing, run_folder)[1:], *lines] if closing else lines
     except Exception as error:  # The run is complete, so nothing may make it look failed.
@@ -389,7 +392,19 @@ def _measure_if_unlogged(job: Job, run_folder: Path) -> Closing | None:
         return None
     from coterie.launch.evaluation.probes import measure_closing
 
-    return measure_closing(job, run_folder)
+    try:
+        return measure_closing(job, run_folder)
+    except Exception as error:
+        raise _unverified(error, run_folder) from error
+
+
+def _unverified(error: Exception, run_folder: Path) -> CoterieError:
+    """Return the error for a run of all weights, which only the comparison checks for harm."""
+    return CoterieError(
+        f"Training is complete, but the model in {run_folder} may be worse than its starting "
+        f"point, because their comparison has failed ({printable(quoted(error)).rstrip('.')}). "
+        f"{_EVALUATE}"
+    )
 
 
 def _failure_warning(error: Exception) -> str:

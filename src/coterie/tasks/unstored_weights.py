@@ -73,10 +73,10 @@ def summarize_unstored(model: nn.Module) -> Contents:
 def check_unstored(
     model: nn.Module, pinned: Mapping[str, Sequence[float]], compute: Callable[[], object]
 ) -> str:
-    """Raise CheckpointError if `compute` reads a parameter that has changed since it was pinned.
+    """Raise CheckpointError if `compute` needs a tensor that has changed since it was pinned.
 
     Returns:
-        A warning if it reads another changed tensor, which may be a cache, or if `compute` fails.
+        A warning if tensors have changed, and `compute` cannot show whether they matter.
     """
     changed = {}
     for name, tensor in _unstored(model).items() if pinned else ():
@@ -87,15 +87,49 @@ def check_unstored(
         return ""
     reads = _Reads()
     try:
-        with fork_random_state(), torch.no_grad(), reads:
-            compute()
-        names = [name for name, tensor in changed.items() if id(tensor) in reads.ids]
+        with reads:
+            outputs = _outputs_of(model, compute)
+        read = {name: tensor for name, tensor in changed.items() if id(tensor) in reads.ids}
+        # Other tensors may be scratch space, or may only tell the model its device.
+        needed = [name for name, each in read.items() if _matters(each, model, compute, outputs)]
+        doubtful = [] if outputs else [*read]
     except Exception:  # The user's module may raise anything.
-        names = [*changed]
-    text = CHANGED.format(join_some(names, ", "))
-    if any(isinstance(each, nn.Parameter) and id(each) in reads.ids for each in changed.values()):
-        raise CheckpointError(text)
-    return text if names else ""
+        needed = []
+        doubtful = [*changed]
+    needed += [n for n, t in changed.items() if isinstance(t, nn.Parameter) and id(t) in reads.ids]
+    if needed:
+        raise CheckpointError(CHANGED.format(join_some([*dict.fromkeys(needed)], ", ")))
+    return CHANGED.format(join_some(doubtful, ", ")) if doubtful else ""
+
+
+def _outputs_of(model: nn.Module, compute: Callable[[], object]) -> list[Tensor]:
+    """Return copies of the tensors that the model returns while `compute` runs."""
+    found: list[Tensor] = []
+
+    def keep(value: Any) -> None:
+        if isinstance(value, Tensor):
+            found.append(value.clone())
+        elif isinstance(value, Mapping | list | tuple):
+            for each in value.values() if isinstance(value, Mapping) else value:
+                keep(each)
+
+    hook = model.register_forward_hook(lambda _, __, returned: keep(returned))
+    with hook, fork_random_state(), torch.no_grad():
+        compute()
+    return found
+
+
+def _matters(
+    tensor: Tensor, model: nn.Module, compute: Callable[[], object], outputs: Sequence[Tensor]
+) -> bool:
+    """Check whether the model's outputs change if a tensor gets other values."""
+    own = tensor.detach().clone()
+    try:
+        tensor.detach().copy_(own.roll(1) + 1 if own.is_floating_point() else own.roll(1))
+        pairs = zip(outputs, _outputs_of(model, compute), strict=True)
+        return not all(torch.allclose(a, b, 1e-3, 1e-5, equal_nan=True) for a, b in pairs)
+    finally:
+        tensor.detach().copy_(own)
 
 
 def check_resumed(

@@ -24,7 +24,7 @@ def rows(count):
 FILES = {
     "en/train-0.csv": rows(30),
     "en/train-1.csv.gz": gzip.compress(rows(20)),
-    "en/validation-0.csv": rows(10),
+    "en/validation-0.csv": rows(10).replace(b".5", b".25"),
     "de/all.jsonl": b'{"x": 1, "y": "a"}',
 }
 COMMITS = {OLD: FILES, NEW: FILES | {"en/train-0.csv": rows(5)}}

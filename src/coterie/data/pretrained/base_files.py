@@ -114,14 +114,27 @@ def check_processor(name: str, root: str, recorded: Mapping[str, str]) -> None:
         )
 
 
-def check_configuration(name: str, root: str, recorded: Mapping[str, str]) -> None:
-    """Raise CheckpointError if a model's configuration differs from its recorded digest."""
-    now = processor_digests(str(find_folder(name, root) or name)).get(CONFIG_FILE)
-    if now is not None and recorded.get(CONFIG_FILE, now) != now:
-        raise CheckpointError(
-            f"The file {CONFIG_FILE} of the base model {name} has changed since the run was "
-            "trained, so predictions may differ. Restore that file."
-        )
+def check_configuration(
+    name: str, root: str, recorded: Mapping[str, str], script_log: Path | None = None
+) -> None:
+    """Raise CheckpointError if a model's configuration differs from its recorded digest.
+
+    A script may save its trained model over the base model, before its `script_log` ends.
+    """
+    folder = find_folder(name, root)
+    now = processor_digests(str(folder or name)).get(CONFIG_FILE)
+    if now is None or recorded.get(CONFIG_FILE, now) == now:
+        return
+    remedy = "Restore that file."
+    if folder and script_log:
+        with suppress(OSError):
+            if (folder / CONFIG_FILE).stat().st_mtime <= script_log.stat().st_mtime:
+                return
+        remedy += " If the script has saved its result there, name that folder instead of the run."
+    raise CheckpointError(
+        f"The file {CONFIG_FILE} of the base model {name} has changed since the run was trained, "
+        f"so predictions may differ. {remedy}"
+    )
 
 
 def _digests(folder: Path) -> dict[str, bytes]:

@@ -10,7 +10,7 @@ Shape suffixes: S is the number of samples, G the number of groups, and K the nu
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -171,6 +171,18 @@ def note_left_out(is_scored_S: Mask, noun: str) -> list[str]:
         "score, because they are also trained on."
     )
     return [] if is_scored_S.all() else [note]
+
+
+def note_overlap(is_trained_S: Sequence[bool], noun: str) -> list[str]:
+    """Warn if samples that are trained on are also scored.
+
+    That happens only if the user names the training data for validation, or with `split_version` 1.
+    """
+    note = (
+        f"{sum(is_trained_S):,} of {len(is_trained_S):,} validation {noun} are also trained on, so "
+        "the score is too optimistic. Hold out other data in a new run."
+    )
+    return [note] if any(is_trained_S) else []
 
 
 def remember(samples: Samples, is_held_S: Mask, fraction: float = 0.0) -> Mask:

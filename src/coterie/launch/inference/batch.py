@@ -175,6 +175,8 @@ class Batch:
             )
         if num_kept := job.num_done - len(job.errors):
             tell(f"Resuming with {num_kept:,} of {total:,} rows finished.")
+        if self.uses_agents and (warning := self.replicas.model().purpose_warning):
+            tell(WARNING_PREFIX + warning)
         if total > 1 and (warning := self.replicas.model().warning):
             tell(WARNING_PREFIX + warning)
         recent, note = deque([(began_s := time.monotonic(), job.num_done)], NUM_RECENT), ""

@@ -14,7 +14,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.support import unsupported
 from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import DataSource, files_of, reading
-from coterie.data.samples.held_out import Samples, note_left_out, unseen
+from coterie.data.samples.held_out import Samples, note_left_out, note_overlap, unseen
 from coterie.errors import JobError
 from coterie.llm.chat.chat_template import NO_VISION
 from coterie.llm.training_data.chat_forms import field_name, is_filled
@@ -23,7 +23,11 @@ from coterie.llm.training_data.chat_messages import fields_of
 from coterie.llm.training_data.chat_records import Forms
 from coterie.llm.training_data.image_records import IMAGE_FIELDS
 from coterie.llm.training_data.record_parser import RecordParser, note_places, parse_file
-from coterie.llm.training_data.validation_split import held_out_records, split_records
+from coterie.llm.training_data.validation_split import (
+    NOTHING_HELD_OUT_NOTE,
+    held_out_records,
+    split_records,
+)
 
 Item = TypeVar("Item")
 Parse = Callable[[str, Any, ChatOptions], Item]  # gets a record and its place
@@ -148,14 +152,10 @@ class RecordReader[Item]:
                     "The model reads every validation prompt as one that it is trained on. Name a "
                     "file with other prompts, or raise --max-length."
                 )
-            if num := sum(tokens(each) in known for each in held_out):  # with `split_version` 1
-                self.notes.append(
-                    f"{num:,} of {len(held_out):,} validation prompts are also trained on, so the "
-                    "evaluation is too optimistic. Remove them from one of the files."
-                )
+            self.notes += note_overlap([tokens(each) in known for each in held_out], "prompts")
             return train, held_out
         former_keys = None if self.spec.splits_by_content else [*map(tokens, train)]
         if not (is_held := split_records(samples, fraction, former_keys)).any():
-            self.notes.append("Nothing is held out, so the evaluation uses training data.")
+            self.notes.append(NOTHING_HELD_OUT_NOTE)
             return train, [train[n] for n in sorted(held_out_records(range(len(train)), None))]
         return [*compress(train, ~is_held)], [*compress(train, is_held)]

@@ -23,7 +23,7 @@ from coterie.data.files.sources import Data, DataSource, files_of, reading
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import add_processor_template, stop_token_ids
 from coterie.data.progress import progress
-from coterie.data.samples.held_out import Samples, note_left_out, unseen
+from coterie.data.samples.held_out import Mask, Samples, note_left_out, note_overlap, unseen
 from coterie.data.samples.split import find_groups
 from coterie.errors import JobError
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate, check_messages
@@ -40,6 +40,7 @@ from coterie.llm.training_data.former_rendering import FormerTurns
 from coterie.llm.training_data.image_examples import file_stamps
 from coterie.llm.training_data.token_cache import Arrays, cached_arrays
 from coterie.llm.training_data.validation_split import (
+    NOTHING_HELD_OUT_NOTE,
     identify,
     inputs_of,
     scored_records,
@@ -306,16 +307,20 @@ class ChatReader:
         identities = self._identities(records, len(train))
         sides = self._sides(identities, fraction)
         train, held_out = ([*compress(records, sides == side)] for side in (TRAINED, HELD_OUT))
+        notes = []
         if given:
-            left_out = note_left_out(sides[len(train) :] == HELD_OUT, "records")
-            self.notes += [(None, note) for note in left_out]
-            self._report_overlap(train, held_out, "Remove them from one of the files.")
-        elif not held_out:
-            note = "Nothing is held out, so the test loss is measured on training data."
-            self.notes.append((None, note))
+            is_scored = sides[len(train) :] == HELD_OUT
+            if self.options.splits_by_content:
+                is_scored = _without_trained(is_scored, train, given)
+            held_out = [*compress(given, is_scored)]
+            notes = note_left_out(is_scored, "records")
+        if not held_out:
+            notes.append(NOTHING_HELD_OUT_NOTE)
             held_out = [train[n] for n in scored_records(len(train))]
-        elif self.options.data_version == 1:
-            self._report_overlap(train, held_out, "Set `task.data_version` to 5 in a new run.")
+        elif given or self.options.data_version == 1:
+            known = set(map(_key, train))
+            notes += note_overlap([_key(each) in known for each in held_out], "records")
+        self.notes += [(None, note) for note in notes]
         sample, (tokens, *_) = held_out[0]
         if not sample.messages:
             text = self.tokenizer.decode(tokens.ids, skip_special_tokens=True)
@@ -364,14 +369,23 @@ class ChatReader:
         keys = {"keys": samples.keys_S, "groups": samples.groups_S}
         return {**keys, "former": former, "num_records": np.array(num_train)}
 
-    def _report_overlap(self, train: list[Record], held_out: list[Record], remedy: str) -> None:
-        known = set(map(_key, train))
-        if num := sum(_key(record) in known for record in held_out):
-            note = (
-                f"{num:,} of {len(held_out):,} validation records are also trained on, so the test "
-                f"loss is too low. {remedy}"
-            )
-            self.notes.append((None, note))
+
+def _without_trained(is_scored_S: Mask, train: Sequence[Record], given: Sequence[Record]) -> Mask:
+    """Score no record that the model reads as one that it is trained on.
+
+    The exception is a user who names the training data itself, to see how well the model fits it.
+    """
+    known = set(map(_key, train))
+    keys = [*map(_key, given)]
+    if set(keys) == known:
+        return is_scored_S
+    is_new_S: Mask = is_scored_S & [key not in known for key in keys]
+    if not is_new_S.any():
+        raise JobError(
+            "The model is trained on every validation record, so they cannot score it. Name a file "
+            "with other records, or hold some out with --validation 0.1."
+        )
+    return is_new_S
 
 
 def _contents(records: Sequence[Record]) -> Iterator[tuple[bytes, bytes]]:

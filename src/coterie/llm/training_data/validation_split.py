@@ -15,6 +15,7 @@ from coterie.data.samples.split import MIN_DISTINCT_ROWS, choose_in_order, find_
 VALIDATION_FRACTION = 0.05
 MAX_VALIDATION_RECORDS = 200  # More would slow down each evaluation for little gain in precision.
 MIN_SCORED_RECORDS = 32  # Fewer would let the luck of single records choose the best weights.
+NOTHING_HELD_OUT_NOTE = "Nothing is held out, so the scores come from training data."
 
 
 def inputs_of(written: str | Sequence[Mapping[str, Any]]) -> bytes:

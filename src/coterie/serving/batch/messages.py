@@ -62,6 +62,7 @@ class ModelInfo:
     num_streams: int = field(default=0, compare=False)  # single rows that its engine takes at once
     version: str = field(default="", compare=False)
     device: str = field(default="cpu", compare=False)
+    purpose_warning: str = field(default="", compare=False)
 
 
 class Part(NamedTuple):

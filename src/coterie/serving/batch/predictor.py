@@ -79,6 +79,7 @@ class Predictor:
             self._responder.num_streams,
             model.version,
             "split" if self._device.type == "meta" else self._device.type,
+            getattr(model, "purpose_warning", ""),
         )
         self.reader = ChunkReader(model, self._batches)
 

@@ -71,12 +71,6 @@ class Results:
         if self.suffix == ".npy":
             self._array(part)
 
-    @property
-    def _id_hides_field(self) -> bool:
-        """Whether the ID has the name of a field beside the model's outputs, and replaces it."""
-        added = [FINISH_REASON] if self.model.is_language_model else self.model.task_fields
-        return self.id_column in added and self.id_column not in self.model.outputs
-
     def _values(self, part: Part) -> dict[str, Any]:
         model = self.model
         columns = class_columns(
@@ -95,8 +89,6 @@ class Results:
                 *(n for n in columns.keys() - part.outputs if PROBABILITIES in n),
             ]
             return {name: columns[name] for name in names}
-        if self._id_hides_field:
-            columns.pop(self.id_column, None)
         return columns
 
     def _columns(self, start: int, part: Part) -> dict[str, Any]:
@@ -132,8 +124,6 @@ class Results:
     def warnings(self) -> Iterator[str]:
         """Report responses that were cut off, and rows whose logits choose no class."""
         model, total = self.model, len(self.spool)
-        if self._id_hides_field and not self.outputs:
-            yield f"The ID replaces the field {self.id_column}. To get both, rename its column."
         num_cut = num_undecided = first = 0
         for start, part in self.parts() if model.logits or model.max_response_tokens else ():
             num_cut += [*part.outputs.get(FINISH_REASON, ())].count("length")

@@ -115,7 +115,6 @@ def _write_and_check(module: _NamedModule, model: TorchModel, kind: str, path: P
 
 def _add_sizes(described: dict[str, Any], checked: Checked) -> tuple[str, ...]:
     """Add the checked range of each dimension to the description, and return notes."""
-    notes = []
     described["checked_sizes"] = {}
     for each in described["inputs"]:
         sizes = [
@@ -124,11 +123,9 @@ def _add_sizes(described: dict[str, Any], checked: Checked) -> tuple[str, ...]:
         ]
         each["shape"][1:] = [found[0] if len(found) == 1 else -1 for found in sizes[1:]]
         described["checked_sizes"][each["name"]] = [[found[0], found[-1]] for found in sizes]
-        ranges = ", ".join(f"{n[0]} to {n[-1]}" if len(n) > 1 else str(n[0]) for n in sizes)
-        notes.append(f"It was checked with {each['name']} of shape [{ranges}].")
-    if checked.too_small:
-        notes.append(f"Unlike the model, it refuses small inputs such as {checked.too_small[-1]}.")
-    return tuple(notes)
+    if not checked.too_small:
+        return ()
+    return (f"Unlike the model, it refuses small inputs such as {checked.too_small[-1]}.",)
 
 
 def describe_model(model: TorchModel, kind: str, file: str) -> dict[str, Any]:

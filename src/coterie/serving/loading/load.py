@@ -27,7 +27,7 @@ from coterie.machine.compute.torch_device import best_device, device_for, fork_r
 from coterie.runs.checkpoints.best_weights import logged_scores, read_score
 from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights
-from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
+from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, EVENTS_FILE
 from coterie.runs.folder.run_argument import Run, name_of_argument
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.shown_metrics import MODEL_WEIGHT, delivered_method
@@ -226,9 +226,11 @@ def _apply_shares(
 
 
 def _check_own_base(module: nn.Module, source: Source, signature: Signature) -> None:
+    if signature.processor_files and (name := tokenizer_name(module)):
+        is_script = source.spec is None and source.is_run
+        log = source.path / EVENTS_FILE if is_script else None
+        check_configuration(name, source.root, signature.processor_files, log)
     try:
-        if signature.processor_files and (name := tokenizer_name(module)):
-            check_configuration(name, source.root, signature.processor_files)
         check_unstored_weights(module, signature)
     except CheckpointError as error:
         if source.spec is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import sys
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
@@ -23,7 +22,6 @@ from coterie.data.samples.arrays import TensorSpec
 from coterie.errors import JobError
 from coterie.runs.checkpoints.stored_weights import BEST
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
-from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.choose_batching import generator_batching, model_batching
 from coterie.serving.forecast_model import ForecastModel
@@ -45,11 +43,11 @@ from coterie.serving.models.hub_tasks import (
     SpeechGenerator,
     Transcription,
     find_task,
+    purpose_warning,
     task_of,
-    warn_of_other_purpose,
 )
 from coterie.serving.models.language_model import LanguageModel
-from coterie.serving.models.model import EMBEDDING, Batching
+from coterie.serving.models.model import Batching
 from coterie.serving.models.sentence_embeddings import MODULES_FILE, SentenceEncoder, with_pooling
 from coterie.serving.models.torch_model import TorchModel
 from coterie.serving.recommender import Recommender
@@ -135,7 +133,7 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
     module = trained.module
     use_spec = merged_use(found.spec, use or {})
     if found.is_huggingface and use_spec.pooling is not False:
-        module = _with_embedding(module, found.path, is_required=bool(use_spec.pooling))
+        module = with_pooling(module, found.path)
         trained = replace(trained, module=module)
     for key in ("template_options", "separate_reasoning"):
         if getattr(use_spec, key):
@@ -194,8 +192,8 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
     content = "" if signature.content else preprocessing.inputs[0].content
     task = find_task(module, found, use_spec, content)
     is_watched = found.is_huggingface and not task
-    if is_watched and not use_spec.raw:
-        warn_of_other_purpose(module, found.name)
+    warning = purpose_warning(module, found.name) if is_watched and not use_spec.raw else ""
+    say_once(warning)
     with module.register_forward_hook(_warn_of_omitted) if is_watched else nullcontext():
         outputs = find_outputs(module, signature)
     model = TorchModel(
@@ -212,6 +210,7 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
         logits=_logits(trained, outputs),
         metrics=trained.metrics,
         hub_task=task,
+        purpose_warning=warning,
     )
     if isinstance(found.spec, TableSpec) and found.spec.forecast:
         return ForecastModel.of(model, found.spec)
@@ -239,17 +238,6 @@ def without_generation(model: OpenedModel) -> OpenedModel:
     if isinstance(model, LanguageModel) and model.as_torch_model is not None:
         return model.as_torch_model()
     return model
-
-
-def _with_embedding(module: nn.Module, folder: Path, is_required: bool) -> nn.Module:
-    """Add the folder's pooling to a module. A failure only warns, unless it is required."""
-    try:
-        return with_pooling(module, folder)
-    except JobError as error:
-        if is_required:
-            raise
-        print(f"{WARNING_PREFIX}The model returns no {EMBEDDING}. {error}", file=sys.stderr)
-        return module
 
 
 def newest_version(

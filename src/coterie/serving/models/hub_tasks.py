@@ -314,13 +314,14 @@ def task_of(module: Any) -> type[HubTask] | None:
     return None
 
 
-def warn_of_other_purpose(module: Any, name: str) -> None:
-    """Warn if a model was made for a task whose results Coterie does not compute."""
-    if (purpose := _purpose_of(module)) and not purpose.is_predicted:
-        say_once(
-            f"{name} is a model for {purpose.name}, which Coterie does not support, so it returns "
-            "only raw outputs. To get the task's results, use the model with transformers."
-        )
+def purpose_warning(module: Any, name: str) -> str:
+    """Return a warning if a model was made for a task whose results Coterie does not compute."""
+    if (purpose := _purpose_of(module)) is None or purpose.is_predicted:
+        return ""
+    return (
+        f"{name} is a model for {purpose.name}, which Coterie does not support, so it returns only "
+        "raw outputs. To get the task's results, use the model with transformers."
+    )
 
 
 def _purpose_of(module: Any) -> purposes.Purpose | None:

@@ -305,17 +305,13 @@ class LanguageModel(TextGenerator):
 
     def generate(self, requests: Sequence[Request]) -> list[str]:
         """Return the text of each response, and warn about those that are cut off."""
-        return [response.text for response in self._generate(requests)]
+        texts = [response.text for response in self._generate(requests)]
+        if len(notices := self.cut_off_notices(texts).get(NOTICE, ())):
+            _LOGGER.warning("%s", max(notices))
+        return texts
 
     def _generate(self, requests: Sequence[Request]) -> list[Parsed]:
         responses = self.run_requests(requests)
-        num_cut = sum(outputs[-1].finish_reason == "length" for outputs in responses)
-        if num_cut and self.applies_template:
-            _LOGGER.warning(
-                "%d of %d responses were cut off at %d tokens or at the end of the context. Allow "
-                "longer ones with --use max_tokens=N.",
-                *(num_cut, len(responses), self.default_max_tokens),
-            )
         return [self.parse(*each) for each in zip(requests, responses, strict=True)]
 
     def encode(self, texts: list[str]) -> Any:

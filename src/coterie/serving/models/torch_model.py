@@ -56,6 +56,7 @@ class TorchModel:
     # The same model with only its sentence embedding, for which requests can share a batch.
     pooled: TorchModel | None = None
     hub_task: Any = None  # a `HubTask`, which `with_results` applies
+    purpose_warning: str = ""  # An agent passes it on to the command that the user watches.
     _device: torch.device = field(init=False, repr=False)
 
     def __post_init__(self) -> None:

@@ -19,6 +19,7 @@ from coterie.cluster.workers.wire import FORWARDED, REPLICA, Message
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import CoterieError, quoted
 from coterie.machine.doubling_delay import DoublingDelay
+from coterie.runs.log.event_text import printable
 from coterie.serving.loading.source import Source
 from coterie.serving.models.model import Context
 from coterie.serving.replacing import CHECK_S, MAX_CHECK_S
@@ -159,6 +160,8 @@ class ReplicaKeeper:
         model = (await agent.call("replica.describe")).values
         if model["version"] and not self.first_model.done():
             self.first_model.set_result(model)
+            if warning := model.get("warning"):
+                _LOGGER.warning("%s", printable(str(warning)))
         if context := model.get("context"):
             self.router.context_tokens[agent.name] = Context(*context).tokens
         return str(model["version"])

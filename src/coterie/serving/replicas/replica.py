@@ -44,7 +44,8 @@ class Replica:
             return Message({"version": ""})
         model = self._app.model
         context = [*(context_of(model) or ())]
-        return Message({"name": model.name, "version": model.version, "context": context})
+        values = {"name": model.name, "version": model.version, "context": context}
+        return Message({**values, "warning": getattr(model, "purpose_warning", "")})
 
     @command
     async def load_run(self, request: Message) -> None:

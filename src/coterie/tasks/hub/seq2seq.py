@@ -18,6 +18,7 @@ from coterie.data.features.text_tokenizer import TextTokenizer
 from coterie.data.files.sources import DataSource
 from coterie.data.pretrained.loading import load_config, load_generation_config, max_positions
 from coterie.data.pretrained.task_model import locate_pretrained
+from coterie.data.samples.held_out import note_overlap
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.llm.training_data.labelled_records import read_labelled, text_pair
@@ -60,9 +61,8 @@ class Seq2Seq(HubTraining):
             test = self._read(self.spec.test)
             test = self.scored(test, _keys(test), _keys(train))
             seen = {tuple(text) for text, _ in train}
-            if num := sum(tuple(text) in seen for text, _ in test):
-                note = f"{num:,} of its texts are also trained on, so the test loss is too low."
-                warn(DataSource.of(self.spec.test), [note])
+            is_trained = [tuple(text) in seen for text, _ in test]
+            warn(DataSource.of(self.spec.test), note_overlap(is_trained, "texts"))
         else:
             train, test = self.hold_out(train, _keys(train))
         test.sort(key=_length)
