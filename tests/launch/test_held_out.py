@@ -42,9 +42,8 @@ def prepare(ignored=(), **options):
 def test_duplicates_stay_together_despite_row_numbers_spelling_and_missing_labels():
     rows, words = N % 80, [f"{'wW'[n // 200]}{n % 2}" for n in N]
     write(no=N, a=A[rows], b=B[rows], c=C[rows], word=words, y=["", *rows[1:]])
-    spec, text, train, test = prepare()
+    spec, _, train, test = prepare()
     assert (len(set(test)), set(train) & set(test)) == (16, set())
-    assert "repeat in 319 of 399 rows, first in line 83" in text
     released = TableSpec(**spec.model_dump(exclude={"split", "split_version"}))
     expected = rows[1:][choose_held_out(rows[1:] / 1, 0.2)]
     assert read_datasets(released, ".")[1].tensors[1].flatten().tolist() == expected.tolist()

@@ -146,7 +146,7 @@ def test_a_run_that_was_trained_in_4_bits_keeps_its_values(base, roundings, caps
     assert not GenerationWeights.open(source, base_source(source), "best").uses_integers
     assert not roundings
     load(run, 16)
-    assert "was trained in 4 bits" in capsys.readouterr().err
+    assert "Use --bits 4 for the weights" in capsys.readouterr().err
 
 
 def test_several_adapters_share_a_rounded_base(base):

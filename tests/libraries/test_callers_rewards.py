@@ -72,7 +72,7 @@ def test_number_skips_symbolic_answers_unless_another_reward_may_judge_them(root
     num, notes = load(answers, "regex:.*")
     assert (num, "does not judge 1 of 3 prompts" in notes) == (3, True)
     num, notes = load(["58,500", "-2,1", "0.25", "3, 5, 7"])  # as in MATH
-    assert (num, "Skipped 1 of 4 prompts, whose answer may be two numbers" in notes) == (2, True)
+    assert (num, "Skipped 2 of 4 prompts, whose answer is not clearly" in notes) == (2, True)
     with pytest.raises(JobError, match="needs answers that are single numbers"):
         load(answers[1:2])
 

@@ -67,7 +67,6 @@ def test_images_are_refused_or_reported(notes, objective):
             notes(objective, record, has_vision=True)
     assert "image" not in notes(objective, image, has_vision=True, ignore=["image"])
     assert ": image." in notes(objective, image)
-    assert "does not see: image." in notes("grpo", image, grpo={"rewards": ["own.py:score"]})
 
 
 @pytest.mark.parametrize("objective", ["dpo", "grpo"])

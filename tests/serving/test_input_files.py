@@ -140,7 +140,7 @@ def test_further_pages_of_an_image_are_reported(tmp_path, capsys):
     page = Image.new("L", (2, 2))
     page.save(tmp_path / "a.tif", save_all=True, append_images=[page])
     FileReader([TensorSpec("input", "BYTES", (-1,), "image")]).read(tmp_path / "a.tif")
-    assert "only the first is read" in capsys.readouterr().err
+    assert "Only the first of several images" in capsys.readouterr().err
 
 
 def test_both_texts_of_a_pair_are_read(tmp_path):

@@ -19,6 +19,7 @@ from coterie.llm.responses.events import ResponseText
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.folder.run_argument import Run, name_of_argument
 from coterie.serving.models.language_model import LanguageModel
+from coterie.serving.models.model import cut_off_warning
 
 Prompt = str | Sequence[Mapping[str, Any]]
 
@@ -113,12 +114,8 @@ def _respond(model: LanguageModel, prompts: Sequence[Prompt], settings: ChatSett
         )
     responses = model.run_requests(requests)
     if num_cut := sum(outputs[-1].finish_reason == "length" for outputs in responses):
-        warnings.warn(
-            f"{num_cut} of {len(responses)} responses were cut off at {max_tokens} tokens or at "
-            f"the end of the context of {model.context.tokens:,} tokens. Raise `max_tokens` or "
-            "`context` to allow longer ones.",
-            stacklevel=3,
-        )
+        text = cut_off_warning(num_cut, len(responses), max_tokens, "`max_tokens` or `context`")
+        warnings.warn(text, stacklevel=3)
     marked: list[str] = []
     for prompt, request, outputs in zip(prompts, requests, responses, strict=True):
         text = model.parse(request, outputs).text

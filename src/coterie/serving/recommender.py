@@ -17,7 +17,7 @@ from coterie.config.column_spec import ColumnSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.use_spec import UseSpec
 from coterie.data.features.column_cells import category_indices
-from coterie.data.features.table_encoding import request_table
+from coterie.data.features.table_encoding import note_unknown_ids, request_table
 from coterie.data.samples.arrays import TensorSpec, as_objects
 from coterie.data.tables.csv_table import find_columns, list_columns, readings
 from coterie.errors import JobError
@@ -83,11 +83,8 @@ class Recommender(TorchModel):
         name = self.columns[0]
         if not len(rows := np.flatnonzero(self._places(inputs) < 0)):
             return []
-        return [
-            f"The training data lacks the {name} of {len(rows):,} of {len(inputs[name]):,} rows, "
-            f"such as {as_text(inputs[name][rows[0]])!r:.40}. They get the top items of an average "
-            f"{name}."
-        ]
+        example = f"{as_text(inputs[name][rows[0]])!r:.40}"
+        return [note_unknown_ids(name, len(rows), len(inputs[name]), example)]
 
     def _places(self, inputs: Arrays) -> NDArray[np.int64]:
         table = request_table(inputs, self.preprocessing.encoding, as_text)

@@ -66,7 +66,7 @@ def test_a_classifier_is_scored_on_the_rows_that_have_a_label(named):
     assert scores["accuracy"] == pytest.approx((logits.argmax(1) == labels).double().mean())
     assert scores["test_loss"] == pytest.approx(F.cross_entropy(logits, labels))
     assert [each["samples"] for each in scores["classes"].values()] == [3, 2, 2]
-    assert "label is missing: sample 3, 6." in done.stderr
+    assert "label is missing: sample 3, sample 6." in done.stderr
 
 
 def test_a_model_without_column_names_does_not_read_the_other_column(train):

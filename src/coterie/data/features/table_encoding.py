@@ -173,6 +173,14 @@ def _lists_ids(column: ColumnSpec) -> bool:
     return bool(column.factors or are_numbers) and not column.num_buckets
 
 
+def note_unknown_ids(name: str, num_unknown: int, num_rows: int, example: str) -> str:
+    """Return the warning about users or items that have no vector of their own."""
+    return (
+        f"The model was not trained on the {name} of {num_unknown:,} of {num_rows:,} rows, such "
+        f"as {example}. It predicts them as for an average {name}."
+    )
+
+
 def _is_out_of_range(values_S: NDArray[Any], column: ColumnSpec) -> NDArray[Any]:
     low, *_, high = column.bins or column.years or ()
     below = above = RANGE_MARGIN * (high - low)
@@ -196,11 +204,8 @@ def _note_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -
     for column in filter(_lists_ids, columns):
         indices_S = category_indices(raw[column.name], column.categories or ())
         if len(rows := np.flatnonzero(indices_S == UNKNOWN)):
-            notes.append(
-                f"The model was not trained on the {column.name} of {len(rows):,} of "
-                f"{len(indices_S):,} rows, such as {locate(table, column.name, rows[0])}. It "
-                f"predicts them as for an average {column.name}."
-            )
+            example = locate(table, column.name, rows[0])
+            notes.append(note_unknown_ids(column.name, len(rows), len(indices_S), example))
     for column in (each for each in columns if each.kind in ("date", "time")):
         notes += note_missing_times(table, column)
     return notes

@@ -176,9 +176,7 @@ def fit_table(
         fitted, is_held_S = _split_and_fit(inputs, labelled, fitted.split)
     train_S = rows_S[~is_held_S]
     labelled = fitted.labelled
-    if "classes" in keys:
-        notes += _note_untrained(keys["classes"], targets_S[train_S])
-    else:
+    if "classes" not in keys:
         keys |= fit_label(targets_S[train_S], label)
     notes += [*fitted.notes, *labelled.describe(fitted.split, is_held_S)]
     examined = _examined_rows(fitted, is_held_S)
@@ -243,12 +241,6 @@ def _split_and_fit(
             )
     sizes = int((~is_held_S).sum()), int(is_held_S.sum())
     return FittedTable({"columns": columns}, *sizes, notes, reasons, split, labelled), is_held_S
-
-
-def _note_untrained(classes: list[str], targets_S: NDArray[Any]) -> list[str]:
-    counts = np.bincount(targets_S, minlength=len(classes))
-    names = join_some([f"{classes[n]!r:.40}" for n in np.flatnonzero(counts == 0)], ", ")
-    return [f"Classes that occur only in held-out rows cannot be learned: {names}."] * bool(names)
 
 
 def _read_label(

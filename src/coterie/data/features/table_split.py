@@ -193,12 +193,6 @@ class LabelledRows:
             notes.append(
                 f"Rows with the same {name} stay on one side of the split. It is not an input."
             )
-        elif split.kind == "distinct" and len(repeats := self.rows_S[self.is_repeat_S]):
-            notes.append(
-                f"Duplicates stay on one side of the split. The inputs repeat in {len(repeats):,} "
-                f"of {len(self.rows_S):,} rows, first in {self.table.row_word} "
-                f"{self.table.line_numbers[repeats[0]]}."
-            )
         is_seen = np.isin(self.first_S[is_held_S], self.first_S[~is_held_S])
         remedy = "set `split: distinct` in the job" if split.kind == "random" else "remove them"
         return [*notes, *_note_seen(is_seen, remedy)]

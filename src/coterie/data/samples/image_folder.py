@@ -164,12 +164,5 @@ def sample_ranges(images: Sequence[LabelledImage]) -> list[Range]:
     return [*filter(None, found)]
 
 
-def note_stacks(images: Sequence[LabelledImage], facts: Sequence[ImageFacts]) -> list[str]:
-    """Return a warning about files with several images."""
-    stacks = [image.name for image, each in zip(images, facts, strict=True) if each.has_frames]
-    note = f"Only the first of several images is read from {join_some(stacks, ', ')}."
-    return [note] if stacks else []
-
-
 def _digest(content: bytes) -> bytes:
     return hashlib.sha256(content).digest()

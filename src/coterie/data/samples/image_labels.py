@@ -16,7 +16,7 @@ from coterie.data.files.sources import DataSource, choose_encoding, reading
 from coterie.data.samples.folder_layout import TRAIN, has_word, layout_option
 from coterie.data.samples.image_folder import LabelledImage, image_name
 from coterie.data.samples.images import IMAGES, LABEL_TABLES, list_images
-from coterie.data.tables.csv_table import CsvTable, find_columns, list_columns
+from coterie.data.tables.csv_table import CsvTable, find_columns, list_columns, note_skipped
 from coterie.data.tables.records import read_all_columns
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
@@ -92,8 +92,7 @@ def list_from_table(
                     f"{name} has several labels, but the model learns one class for each image. "
                     "Keep one of its rows."
                 )
-    note = f"Skipped because the image or its {label} is missing: {join_some(skipped, ', ')}."
-    notes = [note] if skipped else []
+    notes = note_skipped(f"the image or its {label}", skipped)
     if rest := [image_name(path, folder) for path in paths if path not in images]:
         notes.append(f"Skipped because {file.name} gives them no label: {join_some(rest, ', ')}.")
     return sorted(images.values(), key=lambda each: each.name), notes

@@ -258,6 +258,12 @@ def list_images(
     return images, [note] if others else []
 
 
+def note_stacks(names: Sequence[str]) -> list[str]:
+    """Return a warning about files with several images, of which Pillow shows the first."""
+    note = f"Only the first of several images is read from {join_some(names, ', ')}."
+    return [note] if names else []
+
+
 def refuse_unread_images(folder: Path) -> None:
     """Raise JobError for images in another format, unless each has a converted copy beside it."""
     try:

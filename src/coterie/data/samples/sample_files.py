@@ -32,7 +32,7 @@ from coterie.data.files.sources import reading as reading
 from coterie.data.files.table_folder import is_image_folder
 from coterie.data.samples.arrays import TensorSpec, fit_array
 from coterie.data.samples.audio import AUDIO
-from coterie.data.samples.images import IMAGES, list_images, refuse_unread_images
+from coterie.data.samples.images import IMAGES, list_images, note_stacks, refuse_unread_images
 from coterie.data.samples.json_samples import JsonSamples, as_id, parse_json
 from coterie.data.tables.csv_table import (
     MAX_TITLE_ROWS,
@@ -282,7 +282,7 @@ class FileReader:
                 "--use content=image --use transform=my_task:prepare or in the job's task.use."
             )
         if file.suffix in (".gif", ".tif", ".tiff") and _has_frames(file.path):
-            warn(file, ["The file holds several images, and only the first is read."])
+            warn(file, note_stacks([file.path.name]))
         return self._fit(
             [[file.read_bytes() if file.is_compressed else file.path]]
         )  # A folder of photos may not fit in memory.

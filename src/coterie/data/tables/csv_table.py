@@ -614,6 +614,11 @@ def note_lines(text: str, lines: Sequence[int], word: str = "line") -> list[str]
     return [f"{text}: {word}{'s' if len(lines) > 1 else ''} {listed}."] if lines else []
 
 
+def note_skipped(missing: str, places: Sequence[str]) -> list[str]:
+    """Return a warning about the samples that cannot be used without a missing part."""
+    return [f"Skipped because {missing} is missing: {join_some(places, ', ')}."] if places else []
+
+
 def _lines(records: Iterable[Record]) -> list[int]:
     return [record.line for record in records]
 

@@ -87,10 +87,10 @@ class EarlierModel:
         trained = self.keys.get("bits")
         if self.source is None or bits in (None, trained) or not {bits, trained} & {4, 8}:
             return []
-        return [
-            f"{WARNING_PREFIX}The teacher was not trained in {bits} bits, so --teacher-bits {bits} "
-            "changes its predictions. Remove the option to distil it as it was trained."
-        ]
+        from coterie.serving.loading.in_bits import rounding_warning
+
+        text = rounding_warning("The teacher", "--teacher-bits", bits, "Remove the option")
+        return [WARNING_PREFIX + text]
 
     def describe(self, role: str) -> list[str]:
         """Say where the copy of this model is."""

@@ -27,7 +27,6 @@ from coterie.data.samples.image_folder import (
     class_numbers,
     image_name,
     label_by_folders,
-    note_stacks,
 )
 from coterie.data.samples.image_groups import find_image_groups
 from coterie.data.samples.image_labels import (
@@ -38,7 +37,7 @@ from coterie.data.samples.image_labels import (
 )
 from coterie.data.samples.image_sets import list_known
 from coterie.data.samples.image_split import has_new_images, scored_images, split_images
-from coterie.data.samples.images import list_images, refuse_unread_images
+from coterie.data.samples.images import list_images, note_stacks, refuse_unread_images
 from coterie.data.samples.pixel_range import require_contrast, whole_range
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
@@ -101,7 +100,8 @@ def image_job(
     # The model comes first, because a wrong name should not wait for all images to be read.
     model_keys, optimizer = _choose_model(model, classes, root)
     facts = check_images([*train, *test])
-    warn(folder, note_stacks([*train, *test], facts))
+    pairs = zip([*train, *test], facts, strict=True)
+    warn(folder, note_stacks([image.name for image, each in pairs if each.has_frames]))
     if test_folder is not None:
         test = [*itertools.compress(test, scored_images(train, test))]
     task["split_version"] = SPLIT_VERSION

@@ -40,7 +40,6 @@ from coterie.llm.training_data.chat_rendering import Turn, render_chat
 from coterie.llm.training_data.chat_tokens import HAS_MARKERS, LEFT_OUT, describe_too_long
 from coterie.llm.training_data.chats import Chat
 from coterie.llm.training_data.choose_options import choose_options
-from coterie.llm.training_data.image_records import IMAGE_FIELDS
 from coterie.llm.training_data.record_parser import note_fields, note_places
 from coterie.llm.training_data.template_fields import TemplateFields
 from coterie.llm.training_data.validation_split import inputs_of
@@ -134,8 +133,6 @@ def _account_for_fields(
     paths += ["the final response" for name in answers if name in CONVERSATIONS]
     if not all(map(is_built_in, rewards)):
         lines += note_fields("Only your rewards can read these fields, and not the model", paths)
-        paths = [path for path in paths if path.partition(".")[0] in IMAGE_FIELDS]
-        reader.notes += note_fields("The model reads only text, and does not see", paths)
     else:
         reader.notes += note_fields(UNUSED, paths)
     return lines
@@ -218,20 +215,22 @@ def _judged(reader: RecordReader[Any], file: DataFile, prompts: list[Prompt]) ->
 
     total = len(prompts)
     lists = possible_lists([each.answer for each in prompts])
-    unclear = [each for each in prompts if str(each.answer).strip() in lists]
-    note("Skipped {}, whose answer may be two numbers or one with a decimal comma", unclear)
-    prompts = [each for each in prompts if str(each.answer).strip() not in lists]
-    symbolic = [each for each in prompts if is_symbolic(each.answer)]
-    if rewards != {"number"}:
-        note("The reward `number` does not judge {}, whose answer is not a single number", symbolic)
-        return prompts
-    if symbolic and len(symbolic) == len(prompts):
+    is_alone = rewards == {"number"}
+
+    def is_skipped(prompt: Prompt) -> bool:
+        is_unclear = str(prompt.answer).strip() in lists  # two numbers, or a decimal comma
+        return is_unclear or (is_alone and is_symbolic(prompt.answer))
+
+    kept = [each for each in prompts if not is_skipped(each)]
+    if prompts and not kept:
         raise JobError(
             f"The reward `number` needs answers that are single numbers, but {file} has only "
             f"answers such as {str(prompts[0].answer)[-60:]!r}. Use your own reward function."
         )
-    note("Skipped {}, whose answer is not a single number", symbolic)
-    return [each for each in prompts if not is_symbolic(each.answer)]
+    note("Skipped {}, whose answer is not clearly a single number", [*filter(is_skipped, prompts)])
+    symbolic = [each for each in kept if is_symbolic(each.answer)]
+    note("The reward `number` does not judge {}, whose answer is not a single number", symbolic)
+    return kept
 
 
 class _Parser:

@@ -7,13 +7,12 @@ from typing import Any
 
 from coterie.data.files.sources import DataSource, reading
 from coterie.data.samples.sample_files import warn
-from coterie.data.tables.csv_table import find_columns
+from coterie.data.tables.csv_table import find_columns, note_skipped
 from coterie.data.tables.records import read_all_columns
 from coterie.errors import JobError
 from coterie.llm.training_data.chat_forms import field_name, is_filled
 from coterie.llm.training_data.chat_records import read_records
 from coterie.llm.training_data.chat_tokens import naming_place
-from coterie.runs.log.event_text import join_some
 
 NESTED_FILES = (".json", ".jsonl", ".ndjson", ".parquet")
 
@@ -50,8 +49,7 @@ def read_labelled(
                         rows.append((pair[0], pair[1], f"{file}, {place}"))
                     else:
                         skipped.append(place)
-        note = f"Skipped because a text is missing: {join_some(skipped, ', ')}."
-        warn(file, [*notes, note] if skipped else notes)
+        warn(file, [*notes, *note_skipped("a text", skipped)])
     if not rows:
         raise JobError(f"{data} has no complete records. Add some.")
     return rows

@@ -16,6 +16,7 @@ from coterie.errors import JobError
 from coterie.serving.batch.ids import IdColumn
 from coterie.serving.batch.messages import FINISH_REASON, REQUEST, ModelInfo, Part, take
 from coterie.serving.batch.spool import FILE, ID, Spool
+from coterie.serving.models.model import cut_off_warning
 from coterie.serving.outputs.class_predictions import (
     PREDICTION,
     PROBABILITIES,
@@ -132,10 +133,7 @@ class Results:
                 first = first if num_undecided else start + int(rows[0])
                 num_undecided += len(rows)
         if num_cut:
-            yield (
-                f"{num_cut} of {total} responses were cut off at {model.max_response_tokens} "
-                "tokens or at the end of the context. Allow longer ones with --max-new-tokens."
-            )
+            yield cut_off_warning(num_cut, total, model.max_response_tokens, "--max-new-tokens")
         if num_undecided:
             yield (
                 f"{num_undecided} of {total} samples have no prediction, because the model's "

@@ -28,16 +28,19 @@ def trained_bits(source: Source) -> int | None:
 
 def bits_warning(source: Source, bits: int | None) -> str:
     """Return a warning if `bits` gives a run other weights than those that it has trained with."""
-    if bits in (4, 8) and isinstance(source.spec, LanguageModelSpec) and source.spec.lora is None:
-        return (
-            f"{source.name} has trained all weights, so --bits {bits} also rounds what it has "
-            "learned. Check its responses, or remove --bits."
-        )
-    if bits is None or (trained := trained_bits(source)) in (None, bits):
+    trained = trained_bits(source)
+    is_full = isinstance(source.spec, LanguageModelSpec) and source.spec.lora is None
+    if bits in (None, trained) or not (trained or (is_full and bits in (4, 8))):
         return ""
+    remedy = f"Use --bits {trained}" if trained else "Remove --bits"
+    return rounding_warning(source.name, "--bits", bits, remedy)
+
+
+def rounding_warning(model: str, option: str, bits: int | None, remedy: str) -> str:
+    """Return the warning for a model that an option holds in another precision than its own."""
     return (
-        f"{source.name} was trained in {trained} bits, so --bits {bits} changes its responses. Use "
-        f"--bits {trained} for the weights that it was trained with."
+        f"{model} was not trained in {bits} bits, so {option} {bits} changes its outputs. "
+        f"{remedy} for the weights that it was trained with."
     )
 
 

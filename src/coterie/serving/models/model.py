@@ -105,3 +105,11 @@ def is_language_model(model: ServedModel) -> bool:
 def has_steady_cost(model: ServedModel) -> bool:
     """Check whether a model declares that equal shapes take equal time and never block."""
     return bool(getattr(model, "has_steady_cost", False))
+
+
+def cut_off_warning(num_cut: int, num_responses: int, max_tokens: int | None, option: str) -> str:
+    """Return the warning about responses that have reached a limit, which `option` raises."""
+    return (
+        f"{num_cut} of {num_responses} responses were cut off at {max_tokens} tokens or at the end "
+        f"of the context. Allow longer ones with {option}."
+    )

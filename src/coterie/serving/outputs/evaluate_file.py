@@ -35,7 +35,7 @@ from coterie.data.samples.images import refuse_unread_images
 from coterie.data.samples.sample_files import reading, warn
 from coterie.data.samples.split_record import SPLIT_FILE, SplitRecord, contains
 from coterie.data.series.samples import ANCHOR, FIRST_METHOD, LABEL
-from coterie.data.tables.csv_table import CsvTable
+from coterie.data.tables.csv_table import CsvTable, note_skipped
 from coterie.errors import JobError
 from coterie.llm.training.loss import mean_loss
 from coterie.llm.training.packing import count_labels
@@ -43,7 +43,6 @@ from coterie.llm.training.step_memory import MAX_EXAMPLE_TOKENS
 from coterie.llm.training_data.chat_examples import image_files, tokenize_file
 from coterie.machine.compute.precision import FLOAT16_REMEDY
 from coterie.machine.dependencies.torch_modules import device_of
-from coterie.runs.log.event_text import join_some
 from coterie.serving.batch.messages import ENCODED, EXAMPLE
 from coterie.serving.forecast_model import ForecastModel
 from coterie.serving.inputs.extra_column import read_with_column
@@ -320,8 +319,8 @@ def _predict_rows(
     inputs, cells = read_with_column(path, model, label)
     is_missing = lacks_label if classes else is_blank
     labelled = {n: c for n, c in enumerate(cells, start=1) if c in classes or not is_missing(c)}
-    if skipped := [str(n) for n in range(1, len(cells) + 1) if n not in labelled]:
-        warn(path, [f"Skipped because {label} is missing: sample {join_some(skipped, ', ')}."])
+    skipped = [f"sample {n}" for n in range(1, len(cells) + 1) if n not in labelled]
+    warn(path, note_skipped(label, skipped))
     with reading(path):
         labels_S = _parse_labels(labelled, label, classes)
     return predict(model, inputs, _places(path, len(cells)))[[n - 1 for n in labelled]], labels_S
