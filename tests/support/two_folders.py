@@ -96,6 +96,7 @@ class TwoFolders:
             scan = FolderScan(files)
             self.watchers[name] = WriteWatcher(files, uses=uses, scan=scan)
             self.barriers[name] = FileBarrier(self.watchers[name], request)
+        self.watchers["laptop"].report = self.sync.report
 
     def _request(self, fetches):
         self.sync.pass_barrier(fetches)

@@ -111,3 +111,42 @@ def test_a_result_that_stays_on_a_joined_machine(run, has_trained):
     write(run, "laptop", ".out/shard")
     run.finish()
     assert ("saved .out/shard on laptop" in run.hub.failure) == has_trained
+
+
+@pytest.mark.parametrize("has_exited", [False, True])
+def test_a_file_that_was_saved_just_before_its_machine_was_lost(run, has_exited):
+    write(run, "laptop", "best.pt", "old")
+    run.sync.work()
+    write(run, "laptop", "best.pt", "newer")
+    watcher = run.watchers["laptop"]
+    (watcher.finish if has_exited else watcher.report_saves)()
+    run.lose_laptop()
+    assert run.hub.failure.startswith("The newest version of best.pt has stayed on laptop")
+
+
+def test_saves_cost_one_report_and_logs_cost_none(run):
+    watcher, num_before = run.watchers["laptop"], run.link.num_requests
+    with run.rank("laptop"), open("log", "a") as log:
+        log.write("line\n")
+    watcher.report_saves()
+    assert run.link.num_requests == num_before
+    for name in "abc":
+        write(run, "laptop", name)
+    for _ in range(3):
+        watcher.report_saves()
+    assert run.link.num_requests == num_before + 1
+
+
+def test_losing_a_machine_whose_files_have_arrived_needs_no_warning(run):
+    write(run, "laptop", "step-1/model")
+    run.sync.work()
+    assert not run.lose_laptop()
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_a_main_process_that_was_lost_while_it_exited(run, has_left):
+    run.sync.is_main = lambda: True
+    run.sync.close() if has_left else run.sync.report()
+    run.hub._peers["laptop"].heard_s -= 60
+    run.hub.finish(lambda: "laptop")
+    assert ("exit handlers" in run.hub.failure) != has_left

@@ -30,7 +30,6 @@ from coterie.runs.folder.written_files import (
     RECORDS_FOLDER,
     Record,
     WrittenFiles,
-    folder_of,
     identity_of,
     key_of,
     stamp_of,
@@ -47,7 +46,6 @@ REPORT_S, SEND_DELAY_S = 2.5, 0.5  # within which an agent normally reports, and
 NOTICE_AFTER_S = 5.0
 IDLE_TIMEOUT_S = 30.0  # at the end, for agents that neither send a file nor leave
 POLL_S = 0.05
-UNREPORTED_S = 60.0  # by which the ranks of two machines may save one checkpoint apart
 INCOMPLETE_NOTE = (
     "{} may be incomplete, because a rank has renamed, copied, read or deleted a folder before "
     "another machine's files had arrived in it. Those files keep their original names. Call "
@@ -56,6 +54,10 @@ INCOMPLETE_NOTE = (
 MISSED_NOTE = (
     "A rank may have missed {} or read an earlier version, because no barrier lies between another "
     "machine's change and that read. Call `torch.distributed.barrier()` between them."
+)
+LOST_AT_EXIT = (
+    "{machine} was lost before the script's threads and exit handlers had finished there, so their "
+    "files may be only in {folder} on that machine. Copy them, or resume the run."
 )
 STALE_LOG_END = shared.STALE_LOG_PROBLEM.partition("{}")[2]
 
@@ -69,8 +71,7 @@ class _Peer:
     received: dict[str, str] = field(default_factory=dict)  # versions by name
     blocks: BlockServer = field(default_factory=BlockServer)  # of its last listing
     complete_ns: int = 0  # the last time at which the run had all of its files
-    undeleted: set[str] = field(default_factory=set)  # by it, but not yet on this machine
-    is_loss_named: bool = False
+    is_loss_judged: bool = False
     is_expelled: bool = False
     stranded: set[str] = field(default_factory=set)  # its results that cannot be sent
 
@@ -121,7 +122,7 @@ class FolderHub:
         """Log new problems, and the files that silent agents have not sent."""
         for name, peer in [*self._peers.items()]:
             if not self._is_present(peer):
-                self._report_interrupted(name, peer)
+                self._doubt_parts(name, peer)
                 self._report_loss(name, peer)
         self._doubts.update()
         while self._new_notes:
@@ -146,7 +147,7 @@ class FolderHub:
         for name in late:
             self._new_notes.append(f"{name} is silent, and may lack some of the script's files.")
         for name in [*self._peers.keys() - peers.keys()]:
-            self._report_interrupted(name, self._peers[name])
+            self._doubt_parts(name, self._peers[name])
             self._report_loss(name, self._peers[name])
         for name in peers.keys() - late:
             peers[name].complete_ns = timestamp_ns()
@@ -184,7 +185,7 @@ class FolderHub:
         self._report_incomplete()
         self._report_unfinished()
         self.tick()
-        self._conclude()
+        self._conclude(busy_agent())
         shutil.rmtree(self._folder.incoming, ignore_errors=True)
 
     def _peer(self, name: str) -> _Peer:
@@ -244,12 +245,15 @@ class FolderHub:
             if each.endswith("/") or not stamp or int(stamp.split()[1]) < self._opened_ns:
                 self._doubts.add([each], doubts.STRANDED, name)
 
-    def _conclude(self) -> None:
+    def _conclude(self, main_agent: str) -> None:
         """Set `failure`, and remove the notes that it repeats or that no longer apply."""
         endings = INCOMPLETE_NOTE.format(""), MISSED_NOTE.partition("{}")[2]
         stale_logs = [text for text in self.notes if text.endswith(STALE_LOG_END)]
         self.notes = [text for text in self.notes if not text.endswith((*endings, STALE_LOG_END))]
         problems = [*filter(None, [self.stale_read]), *stale_logs[:1], *self._doubts.describe()]
+        status = self._peers[main_agent].status if main_agent in self._peers else None
+        if status and status.may_write and not (status.is_leaving or status.has_ranks):
+            problems.append(LOST_AT_EXIT.format(machine=main_agent, folder=status.folder))
         if names := self._order_check.missed:
             problems.append(MISSED_NOTE.format(shared.name_files(names)))
         if folders := [*filter(self._exists, self._order_check.incomplete)]:
@@ -259,57 +263,26 @@ class FolderHub:
     def _exists(self, name: str) -> bool:
         return os.path.lexists(self.files.project / name)
 
-    def _report_interrupted(self, name: str, peer: _Peer) -> None:
-        """Name where a lost machine may have had files that it never reported."""
-        if peer.is_loss_named or peer.status.is_leaving or not peer.status.may_write:
+    def _doubt_parts(self, name: str, peer: _Peer) -> None:
+        """Doubt the checkpoints of which a lost machine may have had an unreported part."""
+        status = peer.status
+        if peer.is_loss_judged or status.is_leaving or not (status.may_write and status.has_ranks):
             return
-        peer.is_loss_named = True
+        peer.is_loss_judged = True
         heard_ns = timestamp_ns() - int(1e9 * (time.monotonic() - peer.heard_s))
-        window_s = UNREPORTED_S if peer.status.has_ranks else REPORT_S
-        since_ns = max(peer.complete_ns, heard_ns - int(1e9 * window_s))
-        names = set(peer.undeleted)
-        records = self.files.records.all()
-        newest = list[Record]()  # The machine may not have reported its parts of these.
-        for record in records.values():
+        since_ns = max(peer.complete_ns - FILE_TIME_ERROR_NS, heard_ns - int(1e9 * REPORT_S))
+        records = self.files.records.all().values()
+        newest = list[Record]()
+        for record in records:
             stamp = stamp_of(self.files.project / record.name)
-            if (
-                record.state not in ("open", "finished", "unfinished")
-                or record.is_appended
-                or not stamp
-            ):
-                continue
-            # A rename after a barrier gives a file a new record, but leaves its time alone.
-            changed_ns = record.written_ns if record.origin else int(stamp.split()[1])
-            is_recent = changed_ns + FILE_TIME_ERROR_NS > since_ns
-            if is_recent and (peer.status.has_ranks or record.origin == name):
-                names.add(record.name)
-                if record.origin != name and changed_ns > heard_ns - 1e9 * REPORT_S:
+            is_file = record.state in ("open", "finished", "unfinished") and not record.is_appended
+            if stamp and is_file and record.origin != name:
+                # A rename after a barrier gives a file a new record, but leaves its time alone.
+                changed_ns = record.written_ns if record.origin else int(stamp.split()[1])
+                if changed_ns > since_ns:
                     newest.append(record)
-        parts = [each for each in records.values() if each.origin == name and each.stamp]
+        parts = [each for each in records if each.origin == name and each.stamp]
         self._doubts.add(doubts.lacking_parts(newest, parts), doubts.UNREPORTED, name)
-        sent = [each for each in peer.received if not each.endswith("/")]
-        if sent and not names:
-            self._new_notes.append(
-                f"{name} was lost after it had saved {shared.name_files(sent[-3:])}. If it saved "
-                f"again in its last seconds, that file is only in {peer.status.folder} on its "
-                "machine. Check that you have the newest one."
-            )
-        elif not names and not peer.status.unsent:
-            self._new_notes.append(
-                f"{name} was lost before it had sent any file. If it saved one in its last "
-                f"seconds, that file is only in {peer.status.folder} on its machine."
-            )
-        if at_top := {each for each in names if not folder_of(each)}:
-            self._new_notes.append(
-                f"{name} was lost at about the time when the script wrote "
-                f"{shared.name_files(at_top)}. If it was saving to the project folder too, check "
-                "that none of its files there is missing or outdated."
-            )
-        if folders := {*map(folder_of, names)} - {""}:
-            self._new_notes.append(
-                f"{_name_folders(folders)} may be incomplete, because {name} was lost at about the "
-                "time when the script wrote there. Check that before you load a checkpoint from it."
-            )
 
     def _report_loss(self, name: str, peer: _Peer) -> None:
         versions = peer.status.unsent.items()
@@ -339,7 +312,7 @@ class FolderHub:
         for use in status.uses:
             self._order_check.add(agent, use, now_ns)
         peer.status, peer.heard_s = status, time.monotonic()
-        peer.is_loss_named = False
+        peer.is_loss_judged = False
         peer.stranded.update(status.stranded)
         if status.stale_reads:
             names = shared.name_files(status.stale_reads)
@@ -388,8 +361,6 @@ class FolderHub:
             verdicts = [self._judge(e, peer, complete, offer) for e in entries]
             judged = [*zip(entries, verdicts, strict=True)]
             arrived = {e.name: e.version for e, v in judged if v == "done" and e.version}
-            peer.undeleted -= {each.name for each in entries}
-            peer.undeleted |= {e.name for e, v in judged if e.state == "deleted" and v == "later"}
             status = peer.status
             for name in arrived.keys() & status.unsent.keys():
                 was_open_or_sent = status.unsent[name] in ("", peer.received.get(name))

@@ -47,7 +47,8 @@ class AgentFolder:
             return
         with closing(sync := FolderSync(self.connect(), Path.cwd())), ExitStack() as stack:
             before_leaving.append(sync.close)
-            server = stack.enter_context(closing(FileRequestServer(sync.pass_barrier, sync.read)))
+            server = FileRequestServer(sync.pass_barrier, sync.read, sync.report)
+            stack.enter_context(closing(server))
             read_filter = None
             if sync.files.is_joined:
                 read_filter = stack.enter_context(filter_reads(sync.files, server.address))
@@ -95,6 +96,8 @@ class AgentFolder:
             scan = FolderScan(sync.files) if needs_scan else None
         watcher = WriteWatcher(sync.files, is_main, catch_up, scan=scan)
         watcher.exchange = sync.exchange
+        if sync.files.is_joined:
+            watcher.report = sync.report
         watcher.install()
         if self.withholds_data:
             mark_saved_state(watcher)

@@ -25,6 +25,7 @@ from typing import Any
 
 import psutil
 
+from coterie.errors import CoterieError
 from coterie.machine.files.open_files import flush_open_files
 from coterie.runs.folder.written_files import (
     FILE_TIME_ERROR_NS,
@@ -160,6 +161,8 @@ class WriteWatcher:
         # The first files and folders that were written, and whether each replaced a foreign file.
         self.touched: dict[str, bool] = {}
         self.exchange: Callable[[bool], object] = lambda fetches: None  # sends or fetches files now
+        self.report: Callable[[], None] = lambda: None  # tells the run which files it lacks
+        self._has_unreported = False
         self._own_stamps = deque[str](maxlen=MAX_FILES)  # of the files that it has finished
         self._counts = Counter[Path]()
         self._crowded = set[Path]()
@@ -210,6 +213,16 @@ class WriteWatcher:
         if self.uses:
             self.uses.note_step()
 
+    def report_saves(self) -> None:
+        """Tell the run about newly saved files, before it counts the work that follows them.
+
+        The run would otherwise neither repeat a save nor miss its file if this machine were lost.
+        """
+        if self._has_unreported and self._pid == os.getpid():
+            self._has_unreported = False
+            with unwatched(), suppress(CoterieError, OSError):  # The agent reports again soon.
+                self.report()
+
     def finish(self) -> None:
         """Count the files that are still open as finished, because the script has ended."""
         if writes := [each for each in self._writes if each.pid == os.getpid()]:
@@ -221,6 +234,7 @@ class WriteWatcher:
             if self._scan and self.files.is_joined and not self.files.is_workspace:
                 self._withhold_outside()
                 self._withhold_hidden(self._scan)
+        self.report_saves()
 
     def _withhold_outside(self) -> None:
         """Have the run name the results that stay on this machine, outside the project folder."""
@@ -579,6 +593,7 @@ class WriteWatcher:
         closed = self.files.close(write.record, is_finished, is_new)
         if closed:
             self._own_stamps.append(closed.stamp)
+            self._has_unreported |= not closed.is_appended and self._is_main()
         if closed and closed.version != write.record.version and not self._is_main():
             self.files.records.put(replace(closed, written_ns=0))
         if self.uses:
@@ -699,6 +714,7 @@ class WriteWatcher:
 
     def _put(self, record: Record, changed_ns: int | None = None) -> None:
         """Record a change that the next barrier must pass on."""
+        self._has_unreported |= self._is_main()
         if self.uses is None:
             self.files.records.put(record)
         else:

@@ -22,7 +22,7 @@ from coterie.cluster.received.from_pretrained import inherit_backup_models
 from coterie.cluster.transport.control.keys import JoinKey
 from coterie.cluster.transport.control.rank_messages import Fault
 from coterie.cluster.transport.fetch.endpoint import ProviderUnavailable
-from coterie.cluster.transport.fetch.file_requests import FileRequest, fetch_files
+from coterie.cluster.transport.fetch.file_requests import FileRequest, fetch_files, report_files
 from coterie.config.installed import install_advice
 from coterie.config.job import Job, parse_job
 from coterie.errors import EXIT_FAILED, CoterieError, quoted
@@ -202,6 +202,7 @@ def _watch_writes(files: WrittenFiles, setup: RankSetup) -> None:
         _lasting.enter_context(mark_saved_state(watcher, setup.snapshots.num_steps))
     if files.is_joined:
         files.has_filter = setup.read_filter is not None
+        watcher.report = partial(report_files, setup.file_requests)
         demand = ReadOnDemand(files, partial(fetch_files, setup.file_requests))
         demand.install()
         demand.provide_for_imported()

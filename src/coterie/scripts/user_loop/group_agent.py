@@ -542,6 +542,8 @@ class GroupAgent(ScriptAgent):
                 "me.prepare(...), and iterate over the prepared loader. If it only infers, pass "
                 "--script-mode real-ranks, and add --ranks 1 unless it divides its work by rank."
             )
+        if watcher := current_watcher():
+            watcher.report_saves()
         self._loop.interruption = None
         if not self.interruption.was_delivered:
             self._end_training(self._loop)
@@ -622,7 +624,7 @@ class GroupAgent(ScriptAgent):
             if loop.turns:
                 loop.loss_check.refuse(TURNS)
         loader = SharedLoader(
-            prepared.loader, loop, self.start_worker, self.device, prepared.samples, self.warn
+            prepared.loader, loop, self.start_worker, self.device, prepared.samples
         )
         replacements: dict[int, Any] = {id(prepared.loader): loader, **self._optimizers}
         self._steps_per_epoch = len(loader)
@@ -851,6 +853,8 @@ class GroupAgent(ScriptAgent):
     def _carry_state(self, worker: Worker) -> None:
         """Make the script's state a part of the worker's, and resume both from any checkpoint."""
         loop = self.loop
+        if watcher := current_watcher():
+            loop.handoff.before_answer.append(watcher.report_saves)
         state = ScriptState(self._registered, self._context.send)
         if self.restores_loop:
             has_schedulers = bool(self._schedules.parts)

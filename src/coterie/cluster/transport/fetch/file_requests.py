@@ -17,10 +17,14 @@ MAX_LINE_BYTES = 4096
 class FileRequest:
     """A request that a rank has sent to the server at an address."""
 
-    def __init__(self, address: str, fetches: bool, names: Sequence[str] = ()) -> None:
+    def __init__(
+        self, address: str, fetches: bool, names: Sequence[str] = (), only_reports: bool = False
+    ) -> None:
         port, token = address.split()
         self._socket = socket.create_connection((LOOPBACK, int(port)), REQUEST_TIMEOUT_S)
         action = "fetch" if fetches else "send"
+        if only_reports:
+            action = "report"
         self._socket.sendall(f"{token} {action}\n{json.dumps(names)}\n".encode())
         self._is_done = False
 
@@ -47,3 +51,10 @@ def fetch_files(address: str, names: Sequence[str]) -> None:
             pass
     except OSError as error:  # Scripts take an OSError to mean that a file does not exist.
         raise ProviderUnavailable(f"Cannot fetch {names[0]} from the run: {error}") from None
+
+
+def report_files(address: str) -> None:
+    """Wait until the agent at an address has told the run which files it has yet to send."""
+    request = FileRequest(address, fetches=False, only_reports=True)
+    while not request.wait(REQUEST_TIMEOUT_S):
+        pass

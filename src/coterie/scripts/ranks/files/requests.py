@@ -28,15 +28,21 @@ RETRY_S = 1.0
 
 
 class FileRequestServer(socketserver.ThreadingTCPServer):
-    """Calls `exchange(fetches)` or `read(names)` for the processes that know `address`."""
+    """Calls `exchange(fetches)`, `read(names)` or `report()` for processes that know `address`."""
 
     daemon_threads = True
     request_queue_size = 128
 
-    def __init__(self, exchange: Callable[[bool], None], read: Callable[[list[str]], None]) -> None:
+    def __init__(
+        self,
+        exchange: Callable[[bool], None],
+        read: Callable[[list[str]], None],
+        report: Callable[[], None] = lambda: None,
+    ) -> None:
         super().__init__((LOOPBACK, 0), _Handler)
         self.exchange = exchange
         self.read = read
+        self.report = report
         self.token = secrets.token_hex(16)
         self.address = f"{self.server_address[1]} {self.token}"
         threading.Thread(target=self.serve_forever, name="rank files", daemon=True).start()
@@ -56,16 +62,18 @@ class _Handler(socketserver.StreamRequestHandler):
             token, _, action = self.rfile.readline(MAX_LINE_BYTES).strip().partition(b" ")
             if secrets.compare_digest(token, self.server.token.encode()):
                 names = json.loads(self.rfile.readline())
-                self.wfile.write(self._exchange(action == b"fetch", names).encode(errors="replace"))
+                self.wfile.write(self._exchange(action, names).encode(errors="replace"))
 
-    def _exchange(self, fetches: bool, names: list[str]) -> str:
+    def _exchange(self, action: bytes, names: list[str]) -> str:
         failed_s = None
         while True:
             try:
                 if names:
                     self.server.read(names)
+                elif action == b"report":
+                    self.server.report()
                 else:
-                    self.server.exchange(fetches)
+                    self.server.exchange(action == b"fetch")
                 return DONE
             except (CoterieError, OSError) as error:
                 failed_s = failed_s or time.monotonic()

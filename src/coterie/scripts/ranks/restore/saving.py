@@ -8,6 +8,7 @@ from typing import Any
 
 from coterie.rounds.agents.runtime.script_sigterm import script_sigterm
 from coterie.runs.folder.written_files import timestamp_ns
+from coterie.scripts.files.write_watcher import current_watcher
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.capture import State
 from coterie.scripts.ranks.restore.drift import DriftChecks
@@ -143,6 +144,8 @@ class Saver:
         return [stride, should_save, stop_reason, should_compare]
 
     def _save(self, source: LoaderPass) -> None:
+        if watcher := current_watcher():  # A restart does not repeat the saves before a snapshot.
+            watcher.report_saves()
         record = None
         changes = State()
         try:
