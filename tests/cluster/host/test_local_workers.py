@@ -57,8 +57,10 @@ def test_a_relaunch_is_no_exit():
 
 
 def test_a_restart_that_the_machine_refuses_is_tried_again():
-    found = exits(Failing(names=["a"], outcomes=[1, OSError("No space left"), 2]), 2)
-    assert [each.exit_code for each in found] == [1, 2]
+    found = exits(Failing(names=["a"], outcomes=[1, OSError("No space left"), 2]), 3)
+    assert [each.has_started for each in found] == [True, False, True]
+    assert (found[1].reason, found[1].pause_s) == ("could not be restarted: No space left", 5)
+    assert found[2].exit_code == 2
 
 
 def test_a_pool_whose_worker_never_connects_is_given_up():

@@ -12,6 +12,7 @@ from typing import ClassVar
 
 from coterie.cluster.host.supervisor import HostAddress, WorkerExit, WorkerSupervisor
 from coterie.config.job import Job
+from coterie.errors import EXIT_FAILED
 from coterie.machine.limits.throttle import (
     Throttle,
     core_quotas,
@@ -125,17 +126,19 @@ class LocalWorkers(WorkerSupervisor):
                 elif exit_code is not None:
                     yield self._schedule_restart(name, exit_code, now_s, restart_after_s)
             elif now_s >= process.restart_at_s:
-                self._restart(name, now_s)
+                yield from self._restart(name, now_s)
 
-    def _restart(self, name: str, now_s: float) -> None:
+    def _restart(self, name: str, now_s: float) -> Iterator[WorkerExit]:
+        """Start a worker again, or yield the failure to do so as another exit."""
         process = self.processes[name]
+        process.starts.record_start(now_s)
         try:
             process.popen = self._restart_process(name)
-        except OSError:  # A lack of memory or disk space must not end the other workers.
-            process.restart_at_s = now_s + FIRST_PAUSE_S
+        except OSError as error:  # A lack of memory or disk space must not end the other workers.
+            ended = self._schedule_restart(name, EXIT_FAILED, now_s, FIRST_PAUSE_S)
+            yield ended._replace(reason=f"could not be restarted: {error}", has_started=False)
             return
         process.restart_at_s = None
-        process.starts.record_start(now_s)
 
     def _schedule_restart(
         self, name: str, exit_code: int, now_s: float, restart_after_s: float

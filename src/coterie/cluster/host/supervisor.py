@@ -26,6 +26,7 @@ class WorkerExit(NamedTuple):
     log: str
     exit_code: int | None = None  # Ray reports only the reason.
     pause_s: float = 0.0  # until it is restarted
+    has_started: bool = True  # If not, the system has refused to create its process.
 
     @property
     def start_failure(self) -> str:

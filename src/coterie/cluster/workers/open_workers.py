@@ -159,7 +159,7 @@ class _Members:
 
     def _on_local_exit(self, ended: WorkerExit) -> None:
         assert ended.exit_code is not None
-        how = describe_exit(ended.exit_code)
+        how = describe_exit(ended.exit_code) if ended.has_started else ended.reason
         is_hopeless = ended.exit_code == EXIT_REFUSED or ended.num_starts > MAX_RESTARTS
         if is_hopeless and not self.is_open:
             raise JobError(

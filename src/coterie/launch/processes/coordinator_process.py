@@ -405,6 +405,9 @@ class CoordinatorProcess:
                 continue
             if ended.start_failure and not self.coordinator.run.has_begun:
                 self.coordinator.run.fail(ended.start_failure)
+            if not ended.has_started:  # The run has already reported the loss of this agent.
+                text = f"{ended.name} {ended.reason}. The next attempt is in {ended.pause_s:g} s."
+                self._recorder.warn(text)
             self.coordinator.handle_loss(ended.name, ended.reason, self._now_s())
         for name, (reason, since_s) in list(self._agents.unreachable.items()):
             if self.coordinator.confirm_loss(name, reason, since_s, self._now_s()):
