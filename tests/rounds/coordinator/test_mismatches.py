@@ -72,10 +72,9 @@ def test_a_patch_release_and_rounding_are_accepted(harness):
     assert not h.events_of("warning")
 
 
-def test_agents_of_one_machine_may_keep_their_own_tensors(harness):
+def test_agents_of_one_machine_need_the_same_unstored_tensors(harness):
     h = harness(2)
     h.run.own_agents = ("a", "b")
     for number, name in enumerate("ab"):
         join(h, name, reports(number)["base.weight"])
-    assert not h.run.failure
-    assert ["base.weight" in each["text"] for each in h.events_of("warning")] == [True]
+    assert h.run.failure.startswith("The values of base.weight differ between b and a")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.cluster.transport.control import messages
+from coterie.cluster.transport.control.data_fingerprint import DataFingerprint
 from coterie.cluster.transport.control.messages import ScriptEndedEarly, SharedValue, TrackersWanted
 from coterie.rounds.coordinator.group.schedule import issue_block
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
@@ -163,14 +164,21 @@ def test_only_the_owner_s_scripts_name_trackers(harness):
     assert [event["trackers"] for event in h.events_of("track")] == [["mlflow"]]
 
 
-def test_a_resumed_run_warns_only_if_the_order_of_its_samples_has_changed(harness):
+@pytest.mark.parametrize(
+    ("stored", "cause"),
+    [
+        ({"order_digest": 0, "data": {"selection": 7}}, ""),
+        ({"order_digest": 1}, "their order differ"),
+        ({"data": {"selection": 8}}, "the subsets have different indices"),
+    ],
+)
+def test_a_run_resumes_only_on_the_samples_of_its_checkpoint(harness, stored, cause):
     meta = {"round": 20, "num_steps": 20, "num_epochs": 1, "num_train": 640, "free": {}}
-    for order_digest, is_changed in ((0, False), (1, True)):
-        resume = ResumeState({}, {**meta, "order_digest": order_digest})
-        h = harness(2, resume=resume, **SCRIPT_JOB)
-        h.num_script_epochs = 2
-        h.connect().run_to_end()
-        assert any("order differ" in e["text"] for e in h.events_of("warning")) == is_changed
+    h = harness(2, resume=ResumeState({}, meta | stored), **SCRIPT_JOB)
+    h.send_hello("a")
+    h.send("a", h.task_ready().model_copy(update={"data": DataFingerprint(selection=7)}))
+    assert cause in h.run.failure
+    assert bool(h.run.failure) == bool(cause)
 
 
 def test_a_returning_agent_neither_saves_for_the_group_nor_ends_the_run(harness):

@@ -112,6 +112,7 @@ class SingleDeviceRun:
         with self.learner.resuming(snapshot.private):
             self.learner.restore(snapshot.weights, snapshot.private)
         self._record.restore(saved_checkpoint.meta)
+        checkpoint.check_order(self.learner.order_digest, saved_checkpoint.meta)
         self._record.patience.restore(self.run.folder, self._record.num_steps)
         self._steps_of_others = self._record.num_steps - self.learner.num_steps
         self._resumed = replace(saved_checkpoint, files={})  # the files would only take memory
@@ -365,10 +366,6 @@ class SingleDeviceRun:
         job = self.job
         start = replace(self._record.start_event(STRATEGY_TEXT), prepared_s=command_age_s())
         run.start(start, self._resumed, warning)
-        meta = self._resumed.meta if self._resumed else {}
-        order_warning = checkpoint.changed_order_warning(self.learner.order_digest, meta)
-        if order_warning:
-            run.warn(order_warning)
         run.log(events.Agent(member=AGENT_NAME, state="ready"))
         signature = self.learner.signature()
         run.log(events.ModelSignature(**signature.model_dump()))

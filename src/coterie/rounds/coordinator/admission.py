@@ -6,7 +6,6 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from coterie.cluster.transport.control import messages
-from coterie.cluster.transport.control.data_fingerprint import DataFingerprint
 from coterie.cluster.transport.control.encoding import BadMessage
 from coterie.cluster.transport.control.file_chunks import split_file
 from coterie.cluster.transport.control.messages import SERVER
@@ -20,10 +19,7 @@ from coterie.rounds.coordinator.state.agents import AgentRecord, FailureDetector
 from coterie.rounds.coordinator.state.run_state import Run
 from coterie.rounds.coordinator.state.sample_ledger import SampleLedger
 from coterie.rounds.coordinator.user_scripts import report_output
-from coterie.runs.checkpoints.checkpoint import changed_order_warning
 from coterie.runs.log import events
-from coterie.runs.log.event_text import join_some
-from coterie.runs.signature import changed_tensors
 from coterie.types import Layout
 
 NUM_RETRIES = 3  # in a row, of a returning agent whose script fails in its set-up
@@ -32,14 +28,6 @@ GRADIENT_HOOK_ERROR = (
     "A parameter has a gradient hook, which would see only one agent's part of the gradient, so "
     "the run could not be exact. Move it into the optimizer's step, train on one agent, or remove "
     "`exact`."
-)
-CHANGED_DATA_WARNING = (
-    "The training data differs from that of the checkpoint: {difference}. If the script splits its "
-    "data at random, samples that were held out may now be trained. Give that split a fixed seed."
-)
-OWN_TENSORS_WARNING = (
-    "The values of {tensors} differ between the agents of one machine. Agents do not exchange "
-    "them, because the model's `state_dict` lacks them. Register them as buffers, or seed them."
 )
 QUERY_INTERVAL_S = 1.0
 
@@ -111,7 +99,6 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
         _adopt_task(run, ready)
         if ready.has_fragile_embeddings and is_shared:
             protect_embeddings(run)
-    _warn_about_own_tensors(run, name, ready)
     note_reference(run, name, ready)
     member = membership.members[name]
     member.ready = ready
@@ -124,14 +111,6 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
     if run.has_begun and is_same_machine and name in membership.known_devices:
         member.device = membership.known_devices[name]  # later reports refine this estimate
         member.granted_cores = membership.known_grants.get(name)
-
-
-def _warn_about_own_tensors(run: Run, name: str, ready: messages.TaskReady) -> None:
-    first = run.first_ready[1] if run.first_ready else ready
-    if changed := changed_tensors(
-        first.signature.unstored_weights, ready.signature.unstored_weights
-    ):
-        run.outbox.warn_once(OWN_TENSORS_WARNING.format(tensors=join_some(changed, ", ")))
 
 
 def handle_refused(run: Run, name: str, message: messages.JobRefused) -> None:
@@ -174,7 +153,6 @@ def _adopt_task(run: Run, ready: messages.TaskReady) -> None:
         run.progress.script_steps = steps.model_copy(update={"first": num_before})
         if steps.total > num_before:
             run.limits.expected = {"steps": steps.total - num_before}
-    _adopt_data(run, ready)
     num_parameters = run.layout.size
     run.outbox.log(events.TaskBuilt(num_train=ready.num_train, num_parameters=num_parameters))
     run.outbox.log(events.ModelSignature(**ready.signature.model_dump()))
@@ -195,20 +173,6 @@ def _has_shares(ready: messages.TaskReady) -> bool:
     """Return whether a script's own loop receives only its agent's part of each batch."""
     division = ready.division
     return division is None or (division.cuts != "untested" and not division.divides_calls)
-
-
-def _adopt_data(run: Run, ready: messages.TaskReady) -> None:
-    """Warn if the checkpoint had other data."""
-    stored = run.resume.meta.get("data") if run.resume else None
-    found = ready.data
-    if (
-        stored
-        and found
-        and (difference := found.difference(DataFingerprint.model_validate(stored)))
-    ):
-        run.outbox.log(events.RunWarning(text=CHANGED_DATA_WARNING.format(difference=difference)))
-    elif run.resume and (text := changed_order_warning(ready.order_digest, run.resume.meta)):
-        run.outbox.log(events.RunWarning(text=text))
 
 
 def _dismiss_remote_agents(run: Run, name: str, ready: messages.TaskReady) -> None:

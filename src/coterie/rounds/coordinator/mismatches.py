@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
+from coterie.cluster.transport.control.data_fingerprint import DataFingerprint
 from coterie.cluster.transport.control.messages import TaskReady
 from coterie.machine.dependencies.libraries import library_mismatch
 from coterie.rounds.coordinator.state.run_state import Run
+from coterie.runs.checkpoints.checkpoint import CHANGED_ORDER_ERROR
 from coterie.runs.contents import differing_parts
 from coterie.runs.log.event_text import join_some
 from coterie.runs.signature import changed_tensors
@@ -35,6 +40,16 @@ BASE_MISMATCH = (
     "exchange what the model's `state_dict` lacks. Copy the same base model to {name}, and give "
     "any random weights a fixed seed."
 )
+OWN_TENSORS = (
+    "The values of {parts} differ between {name} and {other}, which would train different models. "
+    "Agents do not exchange what the model's `state_dict` lacks. Register those tensors as "
+    "buffers, initialize them with a fixed seed, or pass --agents 1."
+)
+CHANGED_DATA = (
+    "The training data differs from that of the checkpoint: {difference}. Samples that were held "
+    "out could now be trained on. Restore the data, or start a new run with --from. If the script "
+    "splits its data at random, give that split a fixed seed."
+)
 
 
 def find_mismatch(run: Run, name: str, ready: TaskReady) -> str:
@@ -42,13 +57,23 @@ def find_mismatch(run: Run, name: str, ready: TaskReady) -> str:
     if run.first_ready and (reason := find_difference(run, name, ready, *run.first_ready)):
         return reason
     if run.layout is None:
-        return ""
+        return _changed_data(ready, run.resume.meta) if run.resume else ""
     # A restarted coordinator knows these from its log, before any agent has returned.
     known = (run.layout, run.progress.ledger.num_train, run.task_sources, run.job.batch)
     layout = Layout(ready.names, ready.shapes)
     if known == (layout, ready.num_train, ready.sources, ready.batch or run.job.batch):
         return ""
     return TASK_MISMATCH.format(name=name, differs=layout.difference(run.layout))
+
+
+def _changed_data(ready: TaskReady, meta: Mapping[str, Any]) -> str:
+    """Return how an agent's samples differ from those of the checkpoint, or ""."""
+    if meta.get("num_train") != ready.num_train:  # The ledger's error names both numbers.
+        return ""
+    stored = DataFingerprint.model_validate(meta["data"]) if meta.get("data") else None
+    if ready.data and stored and (difference := ready.data.difference(stored)):
+        return CHANGED_DATA.format(difference=difference)
+    return "" if meta.get("order_digest") in (None, ready.order_digest) else CHANGED_ORDER_ERROR
 
 
 def note_reference(run: Run, name: str, ready: TaskReady) -> None:
@@ -80,8 +105,11 @@ def find_difference(run: Run, name: str, own: TaskReady, other: str, theirs: Tas
         return DATA_MISMATCH.format(name=name, difference=difference)
     if own.order_digest != theirs.order_digest:
         return ORDER_MISMATCH.format(name=name)
-    is_one_machine = run.is_local(name) and run.is_local(other)
-    if not is_one_machine and (parts := join_some(_changed_base(own, theirs), ", ")):
+    if run.is_local(name) and run.is_local(other):  # They have read the same files.
+        tensors = theirs.signature.unstored_weights, own.signature.unstored_weights
+        parts = join_some(changed_tensors(*tensors), ", ")
+        return parts and OWN_TENSORS.format(name=name, other=other, parts=parts)
+    if parts := join_some(_changed_base(own, theirs), ", "):
         return BASE_MISMATCH.format(name=name, other=other, parts=parts)
     return ""
 

@@ -46,6 +46,10 @@ NUM_WRITERS = 8  # Files are hashed while their writes wait for the disk.
 _STEP_FOLDER = re.compile(r"step-(\d+)")
 _REPLACED_FOLDER = re.compile(r"\.step-(\d+)\.replaced")
 _TEMPORARY_ENTRY = re.compile(r"\.(step-\d+|latest)\.(partial|replaced|pruned)")
+CHANGED_ORDER_ERROR = (
+    "The samples or their order differ from those of the checkpoint, so the run would repeat, skip "
+    "or hold out other samples. Resume with the same data and seed, or start a new run with --from."
+)
 
 
 @dataclass(frozen=True)
@@ -177,15 +181,10 @@ def describe_layout(layout: Layout) -> dict[str, JSON]:
     return {"names": list(layout.names), "shapes": [list(shape) for shape in layout.shapes]}
 
 
-def changed_order_warning(order_digest: int, meta: Mapping[str, Any]) -> str:
-    """Return a warning if a run resumes on other samples than its checkpoint had, or ""."""
-    if meta.get("order_digest") in (None, order_digest):
-        return ""
-    return (
-        "The samples or their order differ from those of the checkpoint. An unfinished epoch may "
-        "repeat or skip samples. If your own code holds out samples, make sure that it still "
-        "holds out the same ones."
-    )
+def check_order(order_digest: int, meta: Mapping[str, Any]) -> None:
+    """Raise CheckpointError if a run would resume on other samples than its checkpoint had."""
+    if meta.get("order_digest") not in (None, order_digest):
+        raise CheckpointError(CHANGED_ORDER_ERROR)
 
 
 def check_layout(expected: Layout, meta: Mapping[str, JSON]) -> None:

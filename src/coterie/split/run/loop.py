@@ -111,6 +111,7 @@ class SplitLoop:
         self._resumed, self._skipped_warning = checkpoint.load_resumable(resume, reads_files=False)
         checkpoint.check_layout(self._task.layout, self._resumed.meta)
         self._record.restore(self._resumed.meta)
+        checkpoint.check_order(self._order_digest, self._resumed.meta)
         self._record.patience.restore(self._run.folder, self._record.num_steps)
         if self.before_crash:  # The run may have reached its goal just before the crash.
             self._record.metrics = numbers_of(self._resumed.meta, "metrics")
@@ -373,9 +374,7 @@ class SplitLoop:
             origin = "its last checkpoint" if resumed else "its start"
             run.warn(f"The coordinator was killed and restarted. The run continues from {origin}.")
         run.log(events.ModelSignature(**describe_data(self._task.data).model_dump()))
-        meta = resumed.meta if resumed else {}
-        changed = checkpoint.changed_order_warning(self._order_digest, meta)
-        for text in filter(None, (changed, *self._task.warnings)):
+        for text in self._task.warnings:
             run.warn(text)
 
     def _logged_events(self) -> Iterator[dict[str, Any]]:
