@@ -43,6 +43,12 @@ class RoundPlan:
         """The number, within the epoch, of the round's last step."""
         return (max(k.spans[-1][1] for k in self.leases.values() if k.spans) - 1) // self.grid
 
+    @property
+    def first_own_step(self) -> int:
+        """The number of this agent's first step, or of the round's last one if it has none."""
+        own = self.leases[self.agent].spans if self.agent in self.leases else ()
+        return own[0][0] // self.grid if own else self.last_step
+
     def step_after(self, number: int) -> int:
         """Return the number of the step that this agent is expected to take after this one."""
         own = self.leases[self.agent].spans if self.agent in self.leases else ()
@@ -53,6 +59,12 @@ class RoundPlan:
         """Return this agent's positions in a step, if the shares stay as they are."""
         leases = self._leases_at(number, num_positions)
         spans = leases[self.agent].spans if self.agent in leases else ()
+        return [position for start, stop in spans for position in range(start, stop)]
+
+    def own_positions(self, number: int) -> list[int]:
+        """Return the positions that this agent has leased in one of the round's steps."""
+        own = self.leases[self.agent].spans if self.agent in self.leases else ()
+        spans = clip_spans(own, number * self.grid, (number + 1) * self.grid)
         return [position for start, stop in spans for position in range(start, stop)]
 
     def has_agents_of(self, earlier: RoundPlan, num_positions: int) -> bool:
@@ -120,7 +132,7 @@ class UserLoop(Protocol):
         `followed_by` says what a loop receives if it prefetches during that step.
         """
 
-    def holds_wrong_batch(self, data_epoch: int) -> bool:
+    def holds_wrong_batch(self, data_epoch: int, has_common_steps: bool) -> bool:
         """Return whether the loop has prefetched a batch that does not fit the current round."""
 
     def undo_turns(self) -> None:

@@ -508,3 +508,44 @@ def test_an_optimizer_with_a_closure_takes_one_iteration_for_each_batch():
     torch.testing.assert_close(agent.result, with_closure(SingleAgent()))
     with pytest.raises(JobError, match="--agents 1"):
         run_agents(with_closure, orders, exact=False)
+
+
+def test_a_prefetched_batch_is_replaced_under_local_steps():
+    def local(version, first_round, spans, shares):
+        return messages.Block(
+            term=version, first_round=first_round, data_epoch=0, spans=(spans,), shares=shares,
+            every=2, grid=8, strategy="local-sgd(2)", hands_out=False,
+        )  # fmt: skip
+
+    def train(me):
+        model = nn.Linear(1, 1, bias=False)
+        nn.init.zeros_(model.weight)
+        loader = DataLoader(torch.arange(48.0)[:, None], 8)
+        model, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters(), 1), loader)
+        for x, _ in pairwise(chain(loader, [None])):
+            optimizer.zero_grad()
+            model(x).mean().backward()
+            optimizer.step()
+        return -model.weight.item()
+
+    first = [group(1, "ab"), offer(1, 0), local(1, 1, (0, 16), BOTH)]
+    rest = [group(2, "a"), local(2, 2, (16, 48), ONLY_A), offer(2, 1), STOP]
+    orders = {"a": [*first, *rest], "b": first}
+    survivor, _ = run_agents(train, orders, exact=False, strategy="local-sgd(2)")
+    assert survivor.result == pytest.approx(sum(range(48)) / 8)  # Each sample has counted once.
+
+
+@pytest.mark.parametrize("has_gradients", [False, True])
+def test_a_pass_without_steps_has_the_order_of_the_dataset_or_stops(has_gradients):
+    def reading(losses, step, loader, num):
+        with torch.set_grad_enabled(has_gradients):
+            assert len(seen := torch.cat([*loader])) == len(X)
+        assert torch.equal(seen, X)
+        one_by_one(losses, step, loader, num)
+
+    if not has_gradients:
+        assert_as_plain(training(reading), changing_shares())
+        return
+    start = [group(1, "ab"), *blocks(1, 0, 1, BOTH)]
+    with pytest.raises(JobError, match="in another order"):
+        run_agents(training(reading), {"b": start, "a": start})

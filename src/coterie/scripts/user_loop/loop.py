@@ -22,7 +22,6 @@ from coterie.errors import JobError, NonFiniteError, TrainingError
 from coterie.scripts.user_loop.batches.batch_order import BatchOrder
 from coterie.scripts.user_loop.batches.read_ahead import (
     EARLY_STEP_ERROR,
-    STALE_WARNING,
     STRATEGY_ERROR,
     TOO_FAR_ERROR,
     UNEQUAL_PARTS_PROBLEM,
@@ -799,7 +798,7 @@ class ScriptLoop(StepSupply):
         self.num_epochs = max(self.num_epochs, request.data_epoch + 1)
         number = self._step_number(request)
         is_same_step = (step.data_epoch, step.batches.number) == (request.data_epoch, number)
-        if fits := is_same_step and self.mirrors and step.batches.is_whole:
+        if is_same_step and self.mirrors and step.batches.is_whole:
             step = step.with_batches(self._batches_at(step.data_epoch, request.positions, number))
         self.open_step = step
         self._clips = []
@@ -809,10 +808,6 @@ class ScriptLoop(StepSupply):
             step.parts = tuple(replace(part, scale=0.0) for part in step.parts)
         step.advance()
         self._begin_calls(step)
-        if request.positions and prefetch.plan and self.round_plan and not fits:
-            have_all_stayed = prefetch.plan.leases.keys() <= self.round_plan.leases.keys()
-            if not (is_same_step and have_all_stayed):
-                self._warn(STALE_WARNING)
 
     # -- the end of a step ------------------------------------------------------------------------
 

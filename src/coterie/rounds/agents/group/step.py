@@ -139,8 +139,25 @@ def synchronize(member: GroupMember) -> EffectGenerator[None]:
         member.cohort = counted or member.cohort
     if contribution.work.outlier_reason or not agreed.weights.get(member.name, 0.0) > 0:
         memory = member.active_strategy.memory_if_uncounted(member.memory, memory, contribution.ctx)
+    _weigh_loss(member, contribution, agreed.weights)
     yield from member.pending.commit(member, contribution, agreed, memory)
     yield from _after_commit(member, contribution.work, abort)
+
+
+def _weigh_loss(member: GroupMember, own: Contribution, weights: Mapping[str, float]) -> None:
+    """Let this agent's part of a step's loss count as its gradient did, such as by its tokens.
+
+    The coordinator averages the agents' losses by their samples.
+    """
+    strategy = member.active_strategy
+    is_weighted = member.learner.stated_weight is not None and strategy.exchange.weighted is True
+    if not (is_weighted and strategy.has_common_steps):
+        return
+    work = own.work
+    if (total := sum(weights.values())) > 0 and weights.get(member.name) and work.num_samples:
+        leases = work.shares.leases
+        num_samples = sum(leases[name].num_samples for name in weights if name in leases)
+        work.loss_sum *= weights[member.name] / total * num_samples / work.num_samples
 
 
 def finish_sync(member: GroupMember) -> EffectGenerator[None]:
@@ -185,7 +202,7 @@ def begin_round(
 def _replace_prefetched_batch(member: GroupMember, data_epoch: int) -> EffectGenerator[None]:
     """Let a script use up a batch that it fetched for an earlier group, in a step that is void."""
     loop = member.learner.setup.user_loop
-    if loop is None or not (member.repeats_aborted_steps and loop.holds_wrong_batch(data_epoch)):
+    if loop is None or not loop.holds_wrong_batch(data_epoch, member.repeats_aborted_steps):
         return
 
     def refetch() -> None:

@@ -47,11 +47,6 @@ STRATEGY_ERROR = (
     "The script fetches the next batch before optimizer.step(), but this run does not know its "
     "batches in advance. Fetch the batch after the step, or start a new run with --exact."
 )
-STALE_WARNING = (
-    "The agents or their shares changed after the script had prefetched a batch. That batch was "
-    "trained in place of the assigned one, so a few samples were repeated or left out, which "
-    "`coterie audit` does not show."
-)
 
 
 class Pace(Enum):

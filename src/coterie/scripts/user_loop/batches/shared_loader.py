@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -30,10 +30,10 @@ from coterie.tasks.datasets.passes import Streamed
 from coterie.tasks.datasets.samples import MapStyle, to_device
 from coterie.tasks.loss_weights import script_weight
 
-ORDER_WARNING = (
-    "The script iterated over the prepared loader without optimizer steps. It received every "
-    "sample, but not in the order of the dataset. Put that loop inside `with torch.no_grad():` to "
-    "keep the order."
+ORDER_PROBLEM = (
+    "The script has iterated over the prepared loader without optimizer steps, and has received "
+    "the samples in another order than that of the dataset. Put that loop inside "
+    "`with torch.no_grad():`, or give it a DataLoader that is not prepared."
 )
 RESIZED_ERROR = (
     "The {what} changed from {before:,} to {now:,} after me.prepare, which several agents do not "
@@ -64,13 +64,11 @@ class SharedLoader(LoaderProxy):
         start_worker: StartWorker,
         device: str,
         samples: MapStyle | None = None,
-        warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         self._loader = loader
         self._loop = loop
         self._start_worker = start_worker
         self._device = torch.device(device)
-        self._warn = warn
         self._samples: Any = loader.dataset if samples is None else samples
         seed = loop.order.seed if loop.order else 0
         self._fetcher = BatchFetcher(loader, self._samples, loop.likely_next_batch, seed)
@@ -186,7 +184,9 @@ class SharedLoader(LoaderProxy):
             self._loop.raise_if_step_was_missed()
             return len(seen) + num_read
         if isinstance(self._loader.sampler, SequentialSampler):
-            self._warn(ORDER_WARNING)
+            first = [index % len(self._samples) for indices in seen for index in indices]
+            if first != [*range(len(first))]:
+                self._loop.report_inexact(ORDER_PROBLEM)
         return None
 
     def _read(self, batches: Iterable[Any]) -> Generator[Any, None, int | None]:

@@ -119,17 +119,21 @@ class StepSupply(WorkerRequests):
         """Note that the same script has read ahead on another agent."""
         self.pace = Pace.AHEAD
 
-    def holds_wrong_batch(self, data_epoch: int) -> bool:
+    def holds_wrong_batch(self, data_epoch: int, has_common_steps: bool) -> bool:
         """Return whether the batches that agents have prefetched do not make up this round's."""
         held = self._prefetch
         plan = self.round_plan
         if held is None or held.step is None or plan is None:
             return False
+        if not (has_common_steps or plan.own_positions(plan.first_own_step)):
+            return False  # The agent only takes idle steps, on any batch.
         place = held.step.data_epoch, held.step.batches.number
-        if held.plan is None or place != (data_epoch, plan.last_step):
+        if held.plan is None or place != (data_epoch, plan.first_own_step):
             return True
         if self.mirrors and held.step.batches.is_whole:  # It suits any shares.
             return False
+        if not has_common_steps:
+            return held.plan.leases.keys() != plan.leases.keys()
         return not plan.has_agents_of(held.plan, self.num_positions or 0)
 
     @property
@@ -208,7 +212,7 @@ class StepSupply(WorkerRequests):
             is_last = max(request.positions, default=-1) + 1 == self.num_positions
             return None if is_last else (epoch, None)
         if request.followed_by == "same step":
-            return epoch, number
+            return epoch, plan.first_own_step
         if plan.step_after(number) * self.batch_size < (self.num_positions or 0):
             return epoch, plan.step_after(number)
         return (epoch + 1, 0) if epoch + 1 < self.num_epochs else None
@@ -229,6 +233,9 @@ class StepSupply(WorkerRequests):
             own = self._request.positions
             behind_own = range(max(own, default=0) + 1, stop)[: len(own)]
             positions = plan.positions(number or 0, stop) if plan else behind_own
+            is_of_round = epoch == self._request.data_epoch and number is not None
+            if plan and is_of_round and (number or 0) <= plan.last_step:
+                positions = plan.own_positions(number or 0)  # It may hold a lost agent's samples.
             ahead = self._new_step(epoch, positions, number)
             self.num_batches += 1
         elif len(step.parts) == self.accumulate:
