@@ -79,7 +79,8 @@ class Cluster:
 
     def apply(self, source, *options, image=IMAGE):
         out = self.folder / f"out-{len(self._objects)}"
-        options = ("--out", out, "--image", image, "--memory", "1Gi", *options)
+        sources = ("--image", image, "--code=files", "--data=image")
+        options = ("--out", out, "--memory", "1Gi", *sources, *options)
         coterie("deploy", "kubernetes", source, *options)
         for name in yaml.safe_load((out / "kustomization.yaml").read_text())["resources"]:
             for each in yaml.safe_load_all((out / name).read_text()):

@@ -82,7 +82,7 @@ def test_srun_is_found_without_the_exported_path(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("option", ["mem-per-cpu=2G", "--mem-per-gpu=2G", "mem=2G"])
 def test_memory_is_requested_in_only_one_way(tmp_path, option):
-    assert "--sbatch replaces that request" in write(tmp_path, f"--sbatch={option}").output
+    write(tmp_path, f"--sbatch={option}")
     assert (tmp_path / "train.sbatch").read_text().count("#SBATCH --mem") == 1
 
 

@@ -32,8 +32,9 @@ def test_the_instructions_name_what_a_language_model_needs(tmp_path, path, is_ou
     task = f"{{kind: language_model, model: a/b, train: {path}}}"
     rest = "optimizer: {call: 'torch.optim:SGD'}\nbatch: 8\nuntil: {steps: 1}"
     job.write_text(f"name: run\ntask: {task}\n{rest}")
-    manifests_of(job, tmp_path / "out", "--code=image", "--memory=1Gi")
-    text = (tmp_path / "out/README.md").read_text()
+    options = ("--code=image", "--memory=1Gi")
+    text = run_deploy("kubernetes", job, "--out", tmp_path / "out", *options).output
+    manifests_of(job, tmp_path / "out", *options, "--data=image")
     assert "transformers" in (tmp_path / "out/image/requirements.txt").read_text()
     assert (f"`task.train` names {path}" in text) == is_outside
 
@@ -67,3 +68,13 @@ def test_a_split_that_cannot_run_gets_no_files(tmp_path, option, message):
 def test_the_generated_commands_train_a_users_model(tmp_path, train):
     job = write_job(tmp_path)
     check_undisturbed(train(job, tmp_path), job)
+
+
+def test_a_server_that_would_lack_its_base_model_is_refused(tmp_path):
+    (tmp_path / "base").mkdir()
+    task = "{kind: language_model, model: base, train: a.jsonl}"
+    rest = "optimizer: {call: 'torch.optim:SGD'}\nbatch: 8\nuntil: {steps: 1}"
+    (job := tmp_path / "job.yaml").write_text(f"name: run\ntask: {task}\n{rest}")
+    words = ("kubernetes", job, "--serve", "--out", tmp_path / "out", "--memory=1Gi")
+    assert "would lack the base model base" in run_deploy(*words).output
+    assert run_deploy(*words, "--code=image").exit_code == 0

@@ -333,7 +333,7 @@ def test_a_deployment_is_sized_for_a_shard_without_any_weights(root, tmp_path):
     job = job_of(root, {"model": str(tmp_path / "7b"), "lora": 2, "stages": 8})
     (path := tmp_path / "job.yaml").write_text(dump_job(job))
     assert "task.model" in run_deploy("kubernetes", path, "--out", tmp_path / "out").output
-    objects = deployed.manifests_of(path, tmp_path / "out", "--code=volume:code")
+    objects = deployed.manifests_of(path, tmp_path / "out", "--code=volume:code", "--data=image")
     model_bytes = 13.5e9
     assert 1 / 8 < deployed.requested_bytes(objects["Deployment/run-agent"]) / model_bytes < 1 / 2
     assert deployed.requested_bytes(objects["Job/run-coordinator"]) < model_bytes

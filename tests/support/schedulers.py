@@ -74,7 +74,7 @@ def requested_bytes(workload):
 
 def train_with_kubernetes(job, folder):
     """Run each pod's command on its own host, with folders in place of its mounts."""
-    objects = manifests_of(job, folder / "out", "--code=volume:code")
+    objects = manifests_of(job, folder / "out", "--code=volume:code", "--data=image")
     coordinator, agents = objects["Job/run-coordinator"], objects["Deployment/run-agent"]
 
     def local(text):

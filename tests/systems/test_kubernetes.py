@@ -65,7 +65,8 @@ class Namespace:
     def apply(self, source, *options, cores="1"):
         """Deploy a job, with another CPU request for each agent or server."""
         out = self.folder / ("serve" if "--serve" in options else "train")
-        done = run_deploy("kubernetes", source, "--out", out, "--memory=1Gi", "--force", *options)
+        options = ("--memory=1Gi", "--force", "--code=files", *options)
+        done = run_deploy("kubernetes", source, "--out", out, *options)
         assert done.exit_code == 0, done.output
         file = out / ("server.yaml" if "--serve" in options else "agents.yaml")
         assert "cpu: '1'" in file.read_text()

@@ -53,8 +53,6 @@ class Allocation:
             f"Nodes: {plan.num_agents // max(1, self.gpus)}, each with {memory} of memory for its "
             "agents and the coordinator, because Slurm allocates the same amount on every node."
         )
-        if self.sets_memory:
-            yield f"Warning: --sbatch replaces that request. Check that each node gets {memory}."
         if self.gpus and metadata.version("torch").endswith("+cpu"):
             yield (
                 "Warning: this environment has PyTorch for CPUs, so the agents will fail. Install "

@@ -9,7 +9,7 @@ from coterie.config import installed
 from coterie.deploy.kubernetes.environment import find_environment
 from coterie.errors import JobError
 from coterie.serving.loading.source import Source
-from tests.support.deployments import JOB, RUN, generate
+from tests.support.deployments import JOB, RUN, generate, run_deploy
 
 
 def copies(out):
@@ -87,6 +87,8 @@ def test_links_bring_no_other_files_into_an_image_of_the_code(tmp_path):
         (tmp_path / name).touch()
     for name, target in {"a": "../../other.txt", "b": "../.env", "c": "../train.py"}.items():
         (folder / name).symlink_to(target)
-    generate(out := tmp_path / "out", folder.with_name("train.py"), "--code image")
+    script, out = folder.with_name("train.py"), tmp_path / "out"
+    done = run_deploy("kubernetes", script, "--out", out, "--memory=1Gi", "--code=image")
+    assert f"would lack the links {folder / 'a'}, {folder / 'b'}," in done.output
+    generate(out, script, "--code image --data image")
     assert copies(out) == {"/app/": ["train.py"], "/app/data/c": ["train.py"]}
-    assert f"({folder / 'a'}, {folder / 'b'})" in (out / "README.md").read_text()

@@ -1,4 +1,5 @@
 import base64
+import re
 import shutil
 
 import pytest
@@ -52,20 +53,20 @@ def test_small_data_files_reach_the_coordinator_and_the_agents(tmp_path):
     ("name", "file", "num_bytes"),
     [
         ("big.csv", "big.csv", 180_001),
-        ("../a.csv", "../a.csv", 1),
         ("parts", "parts/a.txt", 1 << 20),
     ],
 )
-def test_other_data_gets_a_warning_with_options_that_work(tmp_path, name, file, num_bytes):
+def test_other_data_is_refused_with_options_that_work(tmp_path, name, file, num_bytes):
     (folder := tmp_path / "job").mkdir()
     job = table_job(folder, {file: bytes(num_bytes)})
     options = f"--set=task.train={name}", "--memory=1Gi", "--image=team/own:1"
     done = run_deploy("kubernetes", job, "--out", tmp_path / "out", *options)
-    assert done.exit_code == 0
-    (said,) = [line for line in done.output.splitlines() if "unless your image" in line]
-    assert f"`task.train` names {name}" in said
-    assert "--code image" in said
-    objects = generate(tmp_path / "out", job, said.rpartition(": ")[2].replace("CLAIM", "sets"))
+    assert done.exit_code == 2
+    assert not (tmp_path / "out").exists()
+    assert f"`task.train` names {name}" in done.output
+    assert "--code image" in done.output
+    example = re.search(r"for example: (.*?)\. If", done.output)[1]
+    objects = generate(tmp_path / "out", job, example.replace("CLAIM", "sets"))
     assert "train: /data/" in objects["ConfigMap/orders-job"].get("data")["job.yaml"]
 
 
@@ -77,9 +78,9 @@ def test_large_data_goes_into_the_default_image(tmp_path):
 
 def test_large_data_may_be_in_the_image_that_the_user_names(tmp_path):
     job = table_job(tmp_path, {"big.csv": bytes(180_001)})
-    objects = generate(tmp_path / "out", job, "--set task.train=big.csv --image team/own:1")
+    options = "--set task.train=big.csv --image team/own:1 --data image"
+    objects = generate(tmp_path / "out", job, options)
     assert "ConfigMap/orders-code" not in objects  # It would hide the image's folder.
-    assert "unless your image has its data" in (tmp_path / "out/README.md").read_text()
 
 
 def test_a_small_folder_of_parts_reaches_the_pods(tmp_path):
@@ -92,22 +93,29 @@ def test_a_small_folder_of_parts_reaches_the_pods(tmp_path):
     assert [item["path"] for item in volume["configMap"]["items"]] == [*parts]
 
 
-def test_the_files_that_pods_lack_are_named(tmp_path):
+def test_possible_inputs_reach_the_pods_unless_the_user_declines(tmp_path):
     table_job(tmp_path, {"data/a.csv": b"", "nets/sizes.json": b"", ".env": b"", "other.py": b""})
-    for _ in range(2):
-        generate(tmp_path / "out", script_with(tmp_path, ""))
-        text = (tmp_path / "out/README.md").read_text()
-        assert "Warning: the pods do not get data, nets/sizes.json, orders.yaml." in text
+    script, out = script_with(tmp_path, ""), tmp_path / "out"
+    done = run_deploy("kubernetes", script, "--out", out, "--memory=1Gi", "--image=team/own:1")
+    assert done.exit_code == 2
+    assert "The pods would lack data, nets/sizes.json, orders.yaml." in done.output
+    assert "ConfigMap/train-code" not in generate(out, script)
+    assert '"/app/data/"' in (out / "image/Containerfile").read_text()
+    assert "ConfigMap/train-code" in generate(out, script, "--code files")
 
 
 def test_a_script_in_a_subfolder_keeps_the_working_folder(tmp_path, monkeypatch):
     table_job(tmp_path, {"scripts/a.py": b"import lib", "lib.py": b"", "conf/b.yaml": b""})
     monkeypatch.chdir(tmp_path)
-    objects = generate(out := tmp_path / "out", "scripts/a.py")
+    objects = generate(out := tmp_path / "out", "scripts/a.py", "--code files")
     assert objects["ConfigMap/a-code"].get("data").keys() == {"scripts.a.py", "lib.py"}
     assert "root: /app/scripts\n" in objects["ConfigMap/a-job"].get("data")["job.yaml"]
-    done = run_deploy("kubernetes", "scripts/a.py", "--out=out", "--memory=1Gi", "conf/b.yaml")
-    assert done.exit_code == 0
-    assert "Warning: the pods do not get conf/b.yaml" in done.output
-    generate(out, "scripts/a.py", "--code image -- --config conf/b.yaml")
+    generate(out, "scripts/a.py", "-- --config conf/b.yaml")
     assert '"/app/conf/"' in (out / "image/Containerfile").read_text()
+
+
+def test_a_file_of_another_working_folder_is_refused(tmp_path, monkeypatch):
+    table_job(tmp_path, {"scripts/a.py": b"", "work/b.yaml": b""})
+    monkeypatch.chdir(tmp_path / "work")
+    done = run_deploy("kubernetes", "../scripts/a.py", "--out=out", "--memory=1Gi", "b.yaml")
+    assert (done.exit_code, "would not find b.yaml" in done.output) == (2, True)

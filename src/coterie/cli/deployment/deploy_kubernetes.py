@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import posixpath
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -42,7 +42,10 @@ from coterie.errors import JobError
 from coterie.launch.protect_inputs import check_outputs
 from coterie.machine.network.addresses import parse_join_address
 from coterie.runs.checkpoints.stored_weights import normalize_step
+from coterie.runs.log.event_text import join_some
 from coterie.serving.loading.source import Source
+
+OWN_IMAGE = "If your image already has it, pass --data image."
 
 
 class _DataDoesNotFitError(JobError):
@@ -62,8 +65,13 @@ def write_deployment(
         raise JobError(f"A run takes no arguments, but got {' '.join(args)}. Remove them.")
     guests = job.federation.names if job and job.federation and not options.serve else ()
     options.check(is_job=job is not None, has_guests=bool(guests))
+    # Naming a source declares that the pods find there what this command cannot give them.
+    has_chosen_code, has_own_data = bool(options.code), options.data == "image"
+    has_data = bool(options.data)
+    options = replace(options, code=options.code or "files", data=options.data or "image")
     work: Training | Serving
     contexts = []
+    base = ""  # a local base model that the pods do not get
     extras = _extras(options, is_server=job is None or options.serve)
     if job is None:
         found = Source.find(source, options.runs)
@@ -74,14 +82,23 @@ def write_deployment(
         if work.weights.kind == "image":
             contexts += weights_contexts(found, work)
         elif options.code == "files":
-            work = replace(work, missing_base=str(local_base(found) or ""))
+            base = str(local_base(found) or "")
         extras += model_extras(found, options.use or ())
     else:
         name = job.name
         root = job.root
         work = _serving_of_job(job, options) if options.serve else _training(job, options)
+        if isinstance(work, Training) and not has_own_data:
+            _check_paths(work.job)
+        if options.serve and options.code == "files" and isinstance(job.task, LanguageModelSpec):
+            base = job.task.model if Path(job.root, job.task.model).is_dir() else ""
         needs = (
             work.plan.needs if isinstance(work, Training) else options.job_needs(job, options.gpu)
+        )
+    if base and not has_data:
+        raise JobError(
+            f"The replicas would lack the base model {base}. Pass --code image if it is in the "
+            f"job's folder, or serve a run with --weights image. {OWN_IMAGE}"
         )
     sources = read_modules(Path(root), [options.model.partition(":")[0]] * bool(options.model))
     sources |= read_sources(job.model_copy(update={"root": root})) if job else {}
@@ -93,23 +110,38 @@ def write_deployment(
         # A script may add the working folder to its import path.
         sources |= read_modules(project, [n.removesuffix(".py").replace("/", ".") for n in sources])
         in_pod = posixpath.normpath(f"{CODE}/{inner}")
-        work = replace(work, root=in_pod, starts_elsewhere=project != Path.cwd().resolve())
+        if project != Path.cwd().resolve():
+            _check_arguments(work.job, project)
+        work = replace(work, root=in_pod)
         root = str(project)
     elif isinstance(work, Training) and options.code == "files":
         try:
             data = _read_data(work.job)
         except _DataDoesNotFitError as error:
-            if options.image or not error.is_in_project:  # The user's image may have the data.
-                work = replace(work, data_problem=str(error))
-            else:
+            if error.is_in_project and not options.image:
                 options = replace(options, code="image")
+            elif not has_own_data:
+                raise JobError(f"{error}. {OWN_IMAGE}") from None
+    if isinstance(work, Training) and options.code == "files" and sources and not has_chosen_code:
+        known = [Path(source), out, options.runs, *(Path(root, n) for n in (*sources, *data))]
+        named = [name for name in _named_files(work.job, Path(root)) if name not in sources]
+        lacking = join_some([*dict.fromkeys([*named, *other_files(Path(root), known)])], ", ")
+        if lacking and options.image:  # The instructions push that image, which needs consent.
+            raise JobError(
+                f"The pods would lack {lacking}. Pass --code image to copy the folder into the "
+                "image, or --code files if your code reads none of that."
+            )
+        if lacking:
+            options, data = replace(options, code="image"), {}
     if options.code == "image":
         contexts.append(code_context(Path(root).resolve(), out.resolve(), options.runs.resolve()))
-    elif isinstance(work, Training) and options.code == "files" and sources:
-        known = [Path(source), out, options.runs, *(Path(root, n) for n in (*sources, *data))]
-        lacking = [*_lacking_arguments(work.job, Path(root), sources)]
-        lacking += [each for each in other_files(Path(root), known) if each not in lacking]
-        work = replace(work, lacking_files=lacking)
+        links = [str(path) for path in contexts[-1].omitted_links if path.exists()]
+        if links and not has_data:
+            raise JobError(
+                f"The image would lack the links {join_some(links, ', ')}, which lead out of your "
+                "code. Replace them with copies, mount their data with --data, or pass --data "
+                "image if the pods do not need them."
+            )
     name = to_name(options.name or name) + "-serve" * isinstance(work, Serving)
     image_name = options.image or f"localhost/{name if contexts else 'coterie'}:{__version__}"
     settings = _settings(replace(options, name=name, image=image_name), {**sources, **data}, needs)
@@ -185,16 +217,33 @@ def _project_folder(root: Path, options: KubernetesOptions) -> Path:
     return folder if is_project and options.code in ("files", "image") else root
 
 
-def _lacking_arguments(job: Job, project: Path, sources: Collection[str]) -> Iterator[str]:
-    """Yield the files that a script's arguments name, and that its ConfigMap lacks.
-
-    They cause only a warning, because such a file may be the output of an earlier run.
-    """
+def _named_files(job: Job, folder: Path) -> Iterator[str]:
+    """Yield the files in a folder that a script's arguments name by relative paths."""
     for word in job.script.args if job.script else ():
         path = Path(word.rpartition("=")[2])
-        is_inside = not path.anchor and ".." not in path.parts
-        if is_inside and path.as_posix() not in sources and os.path.isfile(project / path):
+        if not path.anchor and ".." not in path.parts and os.path.isfile(folder / path):
             yield path.as_posix()
+
+
+def _check_arguments(job: Job, project: Path) -> None:
+    """Raise JobError if a script is given a file of the working folder, which the pods lack."""
+    if names := [*_named_files(job, Path.cwd())]:
+        raise JobError(
+            f"In the pods, relative paths start in the copy of {project}, so the script would not "
+            f"find {names[0]}. Move it into that folder, and run this command there."
+        )
+
+
+def _check_paths(job: Job) -> None:
+    """Raise JobError if a job names a path that is neither copied into the pods nor mounted."""
+    named = data_paths(job) | model_paths(job)
+    for key, path in ((k, p) for k, paths in named.items() for p in paths if not is_on_hub(p)):
+        in_pod = posixpath.normpath(posixpath.join(CODE, path))
+        if not f"{in_pod}/".startswith((f"{CODE}/", f"{DATA}/")):
+            raise JobError(
+                f"`task.{key}` names {path}, which the pods would lack. Move it into the job's "
+                f"folder and use a relative path, or mount it below {DATA} with --data. {OWN_IMAGE}"
+            )
 
 
 def _read_data(job: Job) -> dict[str, bytes]:
@@ -233,9 +282,6 @@ def _serving_of_job(job: Job, options: KubernetesOptions) -> Serving:
         raise JobError(unsupported("deploy/serve"))
     claim = runs_claim(to_name(options.name or job.name))
     serving = Serving(job.name, Origin("volume", claim), RUNS, f"{RUNS}/{job.name}")
-    base = job.task.model if isinstance(job.task, LanguageModelSpec) else ""
-    if base and options.code == "files" and Path(job.root, base).is_dir():
-        serving = replace(serving, missing_base=base)
     return _with_options(replace(serving, training_claim=claim), options, can_mirror=True)
 
 

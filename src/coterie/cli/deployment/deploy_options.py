@@ -219,14 +219,18 @@ class KubernetesOptions(DeployOptions):
     ] = ""
     code: Annotated[
         str,
-        typer.Option(metavar="FROM", help=f"Where pods get your code: files (a ConfigMap), {FROM}"),
-    ] = "files"
+        typer.Option(
+            metavar="FROM",
+            help=f"Where pods get your code: files (a ConfigMap), {FROM} By default, they get "
+            "files, or an image if the folder has possible inputs.",
+        ),
+    ] = ""
     data: Annotated[
         str,
         typer.Option(
             metavar="FROM", help=f"Where pods get the contents of /data: node:/PATH, {FROM}"
         ),
-    ] = "image"
+    ] = ""
     store_secret: Annotated[
         str,
         typer.Option(

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import posixpath
 import shlex
 from collections.abc import Iterator, Mapping
 
-from coterie.config.data_names import is_on_hub
-from coterie.config.data_paths import data_paths, model_paths
-from coterie.config.job import Job
 from coterie.deploy.kubernetes import conventions as at
 from coterie.deploy.kubernetes.conventions import EXISTING
 from coterie.deploy.kubernetes.image import Image
@@ -32,7 +28,6 @@ from coterie.deploy.kubernetes.training import Training, fetch_pod, runs_claim, 
 from coterie.deploy.manifest_yaml import Fields, write_documents
 from coterie.deploy.needs import format_bytes
 from coterie.deploy.output_folder import RESULTS_FOLDER
-from coterie.runs.log.event_text import join_some
 
 IMAGE_FOLDER = "image"
 FETCH_FILE = "fetch/pod.yaml"
@@ -202,27 +197,14 @@ def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
     )
     if training.files_folder:
         yield (
-            f"Script's files: each agent works in its own copy of {at.CODE}, and what the script "
-            f"writes there is collected in {training.files_folder}."
+            f"Script's files: each agent works in its own copy of {at.CODE}, where relative paths "
+            f"start. What the script writes there is collected in {training.files_folder}."
         )
     if settings.using == "kuberay":
         yield (
             f"Ray: for its own processes, the head requests another {format_bytes(HEAD_BYTES)} and "
             f"each worker {format_bytes(WORKER_BYTES)}."
         )
-    if training.starts_elsewhere:
-        yield (
-            f"Warning: in the pods, relative paths start in the copy of {training.job.root}, and "
-            "not in your current folder."
-        )
-    if training.lacking_files:
-        yield (
-            f"Warning: the pods do not get {join_some(training.lacking_files, ', ')}. If your code "
-            "reads any of that, pass --code image."
-        )
-    yield from _path_warnings(training.job)
-    if training.data_problem:
-        yield f"Warning: the Job fails unless your image has its data. {training.data_problem}"
     if training.job.federation is None:
         return
     if training.address:
@@ -238,18 +220,6 @@ def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
             f"model on port {at.HTTP_PORT} with the token in the Secret "
             f"{settings.name}-edge-GUEST."
         )
-
-
-def _path_warnings(job: Job) -> Iterator[str]:
-    named = data_paths(job) | model_paths(job)
-    for key, path in ((k, p) for k, paths in named.items() for p in paths if not is_on_hub(p)):
-        in_pod = posixpath.normpath(posixpath.join(at.CODE, path))
-        if not f"{in_pod}/".startswith((f"{at.CODE}/", f"{at.DATA}/")):
-            yield (
-                f"Warning: `task.{key}` names {path}, which is neither copied into the pods nor "
-                "mounted. Unless your image has it, move it into the job's folder and use a "
-                f"relative path, or mount it below {at.DATA} with --data."
-            )
 
 
 def _training_commands(settings: Settings, training: Training, kubectl: str) -> Iterator[str]:
@@ -286,11 +256,6 @@ def _fetch_commands(settings: Settings, training: Training, kubectl: str) -> Ite
 def _serving_facts(settings: Settings, serving: Serving) -> Iterator[str]:
     yield f"Replicas: each has {settings.needs.describe()}."
     yield f"Weights: {_describe(settings, serving.weights, serving.folder)} (--weights)."
-    if serving.missing_base:
-        yield (
-            f"Warning: the replicas fail unless they find the base model {serving.missing_base}. "
-            "Pass --code image if it is in the job's folder, or serve a run with --weights image."
-        )
     if serving.is_mirrored:
         yield (
             f"Copies: only the pod {settings.name}-weights mounts that volume. Each replica copies "

@@ -16,7 +16,6 @@ from coterie.deploy.kubernetes.conventions import CODE, USER_ID
 from coterie.deploy.kubernetes.environment import TORCH_INDEX, Environment
 from coterie.deploy.output_folder import RECORD_FILE
 from coterie.runs.folder.find_run import EVENTS_FILE
-from coterie.runs.log.event_text import join_some
 
 # These files mark the folders of deployments, runs, keys and virtual environments.
 MARKERS = (RECORD_FILE, EVENTS_FILE, COORDINATOR_KEY_FILE, "pyvenv.cfg")
@@ -86,17 +85,12 @@ class Image:
     contexts: Sequence[BuildContext]
 
     def describe(self) -> Iterator[str]:
-        """Say what the image installs, and what it lacks."""
+        """Say what the image contains."""
         yield from self.environment.describe()
         for folder in (each.folder for each in self.contexts if each.target == CODE):
             yield (
                 f"Files: the image gets everything in {folder}, except for hidden files, *.key "
                 "files, runs, deployments and virtual environments."
-            )
-        if links := [str(path) for each in self.contexts for path in each.omitted_links]:
-            yield (
-                "Warning: the image lacks the links that lead out of your code "
-                f"({join_some(links, ', ')}). Replace them with copies, or use --data."
             )
 
     def files(self) -> dict[str, str]:

@@ -40,7 +40,6 @@ class Serving:
     scales_on_requests: bool = False
     training_claim: str = ""  # set if the weights come from a deployed training run
     is_mirrored: bool = False  # whether each replica copies the weights from their volume
-    missing_base: str = ""  # a local base model that the pods do not get
 
     @property
     def options(self) -> list[str]:

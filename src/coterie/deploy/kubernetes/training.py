@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from coterie.config.job import Job
@@ -48,10 +48,7 @@ class Training:
     keep_cluster: bool = False  # whether to keep the Ray cluster after the run
     guest_job: Job | None = None  # the part of the job that a federation's guests receive
     guest_data: str = "/var/lib/coterie/data/data.yaml"  # on each edge node
-    data_problem: str = ""  # why the pods do not get the job's data
     root: str = at.CODE  # The pods work in CODE, but a script may lie in a folder below it.
-    starts_elsewhere: bool = False  # whether CODE is not the user's working folder
-    lacking_files: Sequence[str] = ()  # those beside the code, which the pods do not get
 
     @property
     def job(self) -> Job:
