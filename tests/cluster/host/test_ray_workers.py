@@ -71,12 +71,21 @@ def test_an_agent_is_unreachable_until_it_is_placed_again(
     assert texts == ["pi cannot be reached: its node died", "pi on node f0"]
 
 
-def test_the_end_of_a_run_awaits_the_last_reports(agents: RayWorkers, events: list[Any]) -> None:
+def test_the_end_of_a_run_awaits_the_last_reports(agents: RayWorkers) -> None:
     agents.cluster = "192.0.2.7:6379"
     agents.placer = Placer({"kind": "fatal", "text": "LR"}, {"kind": "checked", "silent": ["pi"]})
-    agents.check_results()
+    agents.check_results(bool)
     assert agents.fatal_error == "LR"
-    assert "no last report about pi" in events[0][1]["text"]
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_an_unchecked_agent_fails_the_run_unless_it_was_lost(
+    agents: RayWorkers, has_finished: bool
+) -> None:
+    agents.cluster = "192.0.2.7:6379"
+    agents.placer = Placer({"kind": "checked", "silent": ["pi"]})
+    agents.check_results(lambda name: has_finished)
+    assert ("no last report about pi" in agents.fatal_error) == has_finished
 
 
 def test_partial_lines_are_joined(agents: RayWorkers, events: list[Any]) -> None:

@@ -6,6 +6,7 @@ import sys
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -127,30 +128,56 @@ def test_looking_for_a_withheld_file_stops_the_run(node, tmp_path, call, must_st
 
 
 @pytest.mark.parametrize(("first_step_s", "must_stop"), [(None, True), (1.0, False)])
-def test_earlier_results_stop_a_run_only_before_it_trains(
+def test_earlier_results_may_be_sought_only_to_replace_them(
     project, monkeypatch, first_step_s, must_stop
 ):
     earlier = WrittenFiles(project, project / "runs/earlier" / RECORDS_FOLDER)
     earlier.records.put(new_record("notes.txt", "finished", stamp_of("notes.txt")))
     monkeypatch.setattr(project_offer, "first_step_s", lambda _: first_step_s)
     lacked = Lacked([], [project_offer.name_of("notes.txt")])
-    assert [stops for stops, _ in offer_with().judge("pi", lacked)] == [must_stop]
+    offer = offer_with()
+    assert [stops for stops, _ in offer.judge("pi", lacked)] == [True] * must_stop
+    assert ("notes.txt" in offer.missed_result()) != must_stop
+    Path("notes.txt").write_text("the result of this run")
+    assert not offer.missed_result()
 
 
-@pytest.mark.parametrize(("given", "must_stop"), [("HOME=LR", True), ("HOME", False)])
-def test_reading_an_unsent_variable_is_reported(project, monkeypatch, given, must_stop):
-    monkeypatch.setenv(GIVEN_VARIABLE, given)
-    ((stops, text),) = offer_with().judge("pi", Lacked(["LR"], []))
-    assert (stops, "--env" in text) == (must_stop, True)
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("code", "must_stop"),
+    [
+        ("os.getenv('LR')", True),
+        ("os.environ.get('LR')", True),
+        ("os.environ.setdefault('LR', '2'); os.getenv('LR')", False),
+        ("os.path.expandvars('$LR')", False),  # as a library would read it
+    ],
+)
+def test_a_variable_that_the_program_has_set_is_missed(
+    node, tmp_path, monkeypatch, code, must_stop
+):
+    monkeypatch.setenv(GIVEN_VARIABLE, "HOME")
+    offer = offer_with()
+    monkeypatch.setattr(offer, "_unsent_variables", lambda: ["LR"])
+    monkeypatch.setattr(project_offer, "os", SimpleNamespace(environ={"LR": "1"}, path=os.path))
+    workspace, start = node(offer)
+    location = Location.model_validate_json((tmp_path / LOCATION_FILE).read_bytes())
+    variables = location.watch_variables | {"PYTHONPATH": os.path.dirname(sitecustomize.__file__)}
+    (tmp_path / "read.py").write_text(f"import os; {code}")
+    done = subprocess.run([sys.executable, tmp_path / "read.py"], cwd=start.folder, env=variables)
+    assert bool(done.returncode) == must_stop
+    assert any(stops for stops, _ in offer.judge("pi", workspace.lacked())) == must_stop
 
 
-@pytest.mark.parametrize("is_argument", [True, False])
-def test_a_folder_that_only_the_users_machine_has_is_reported(project, tmp_path, is_argument):
+@pytest.mark.parametrize("is_cache", [True, False])
+def test_a_folder_that_only_the_users_machine_has_stops_the_run(
+    project, tmp_path, monkeypatch, is_cache
+):
     (samples := tmp_path / "samples").mkdir()
-    job = script_job(Path("train.py"), [f"--data={samples}"] * is_argument, {}, ["engine.kind=ray"])
+    if is_cache:
+        monkeypatch.setenv("HF_HOME", str(samples))
     lacked = Lacked([], [], [str(samples), str(tmp_path), "/etc/hosts", sys.executable])
-    ((stops, text),) = ProjectOffer(job, Path("runs/train")).judge("pi", lacked)
-    assert (stops, "samples" in text) == (is_argument, True)
+    found = [(stops, "samples" in text) for stops, text in offer_with().judge("pi", lacked)]
+    assert found == [(True, True)] * (not is_cache)
 
 
 def test_a_file_outside_the_inputs_gets_the_plain_remedy(project):

@@ -11,9 +11,9 @@ import math
 import os
 import subprocess
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +54,7 @@ class RayWorkers(WorkerSupervisor):
     cluster: str = ""  # its address, once it was reached
     partial_line: bytes = b""
     is_checked: bool = False
+    unchecked: set[str] = field(default_factory=set)  # agents whose last reports are missing
 
     def start(self, address: HostAddress) -> None:
         """Start the placer, which adopts the agents that still run, and starts the others."""
@@ -90,7 +91,7 @@ class RayWorkers(WorkerSupervisor):
         elif self.placer is None and now_s >= self.restart_at_s:
             self._start_placer()
 
-    def check_results(self) -> None:
+    def check_results(self, has_finished: Callable[[str], bool]) -> None:
         """Wait until the nodes have reported what the job has missed on them."""
         self._send_command(check=True)
         deadline_s = time.monotonic() + CHECK_TIMEOUT_S
@@ -99,15 +100,14 @@ class RayWorkers(WorkerSupervisor):
         ):
             time.sleep(POLL_S)
             list(self.reap(time.monotonic(), self.restart_after_s))
-        if self.cluster and not self.is_checked:
-            self._warn_of_silence("the agents")
-
-    def _warn_of_silence(self, agents: str) -> None:
-        text = (
-            f"Ray has delivered no last report about {agents}, so the job may have missed a file "
-            "there unnoticed. Check that --input names all files that it reads."
-        )
-        self.log(events.RunWarning(text=text))
+        # An agent that was lost has been checked until then, and a later one has taken its place.
+        if self.offers_project and (
+            names := ", ".join(filter(has_finished, sorted(self.unchecked)))
+        ):
+            self.fatal_error = self.fatal_error or (
+                f"Ray has delivered no last report about {names}, so the script may have missed a "
+                "file there. Check the cluster with `ray status`, and resume the run."
+            )
 
     def close(self) -> None:
         """End all agents on nodes that can be reached."""
@@ -134,6 +134,7 @@ class RayWorkers(WorkerSupervisor):
                 self.log(events.Placed(text=f"{name} cannot be reached: {reason}"))
             case {"kind": "placed", "member": name, "node": node}:
                 self.unreachable.pop(name, None)
+                self.unchecked.add(name)
                 self.log(events.Placed(text=f"{name} on node {node}"))
             case {"kind": "connected", "cluster": cluster}:
                 self.cluster = cluster
@@ -148,8 +149,7 @@ class RayWorkers(WorkerSupervisor):
                 self.fatal_error = self.fatal_error or text
             case {"kind": "checked", "silent": names}:
                 self.is_checked = True
-                if names:
-                    self._warn_of_silence(", ".join(names))
+                self.unchecked = {*names}
             case {"kind": "warning", "text": text}:
                 self.log(events.RunWarning(text=text))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -89,8 +89,8 @@ class WorkerSupervisor(ABC):
         """Return the workers that still run, and will exit by themselves after the run."""
         return set()
 
-    def check_results(self) -> None:  # noqa: B027
-        """Bring `fatal_error` up to date, now that the workers have finished."""
+    def check_results(self, has_finished: Callable[[str], bool]) -> None:  # noqa: B027
+        """Bring `fatal_error` up to date at the end, for the workers that have finished the run."""
 
     def apply_throttle(self, name: str) -> None:  # noqa: B027
         """Slow a worker down to the speed that the job asks for, if it asks for one."""

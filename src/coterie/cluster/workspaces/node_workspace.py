@@ -85,8 +85,9 @@ class NodeWorkspace:
         base = self._path if is_copy else Path("/")
         missing = {*admission.missing} if is_copy else set()
         watch = self._observer.variables(
-            is_script and is_copy, admission.watched, admission.required
+            is_script and is_copy, admission.required, admission.required
         )
+        watch[sitecustomize.LATE_VARIABLE] = "=".join({*admission.watched} - {*admission.required})
         may_lack = missing or (is_script and is_copy) or admission.watched
         location = Location(
             path=base,

@@ -26,6 +26,7 @@ from coterie.cluster.workspaces.consent import Consent
 from coterie.cluster.workspaces.lacks import users_path
 from coterie.cluster.workspaces.messages import Admission, Application, Entry, Terms
 from coterie.cluster.workspaces.node_workspace import Lacked, ProjectAccess, inode_of
+from coterie.cluster.workspaces.observer import CACHE_VARIABLE
 from coterie.cluster.workspaces.offer import NO_CODE
 from coterie.cluster.workspaces.packages import find_packages
 from coterie.cluster.workspaces.plan import Plan
@@ -109,6 +110,7 @@ class ProjectOffer:
         self._named_paths = [name_of(word) for word in words if os.path.isabs(word)]
         self._written = WrittenFiles(Path.cwd(), run_folder / RECORDS_FOLDER)
         self._unsent_by_agent: dict[str, list[str]] = {}
+        self._sought_results: dict[str, str] = {}  # messages by the names of the files
         self._blocks = BlockServer()
         # A node that joins late must get the code of the run's start, even if it has been edited.
         self._frozen: dict[str, Entry] = {}
@@ -162,7 +164,7 @@ class ProjectOffer:
                 f"The job has read the variable {names}, which is missing or different on "
                 f"{place}. Send it with --env or --secret, or unset it here."
             )
-            yield bool(_given_variables().intersection(lacked.variables)), text
+            yield True, text
         _, withheld = self._divide() if lacked.files else ({}, {})
         for name in lacked.files:
             missed = [n for n in withheld if is_within(n, [name]) or is_within(name, [n])]
@@ -175,16 +177,23 @@ class ProjectOffer:
                     f"The script has looked for {self._plan.shown(missed)}, which {place} lacks. "
                     f"{remedy}"
                 )
-                # Libraries list their output folder whenever they save.
-                is_saving = first_step_s(self._run_folder) and all(map(self._is_result, missed))
-                yield not is_saving, text
+                # Libraries list their output folder, and check for a file before they replace it.
+                if not (first_step_s(self._run_folder) and all(map(self._is_result, missed))):
+                    yield True, text
+                elif path_of(name).is_file():
+                    self._sought_results[name] = text
         for name in filter(None, map(self._outside_project, lacked.absolute_paths)):
-            text = (
-                f"The script has looked for {path_of(name)}, which {place} lacks. "
-                "Put it on every machine, or use a relative path and send it with --input."
-            )
-            # Libraries also look for their own caches, which a node may lack.
-            yield is_within(name, self._named_paths), text
+            if is_within(name, self._named_paths) or not is_within(name, _cache_folders()):
+                text = (
+                    f"The script has looked for {path_of(name)}, which {place} lacks. "
+                    "Put it on every machine, or use a relative path and send it with --input."
+                )
+                yield True, text
+
+    def missed_result(self) -> str:
+        """At the end, name an earlier run's file that the script has sought and not replaced."""
+        sought = [*self._sought_results.items()]
+        return next((text for name, text in sought if self._is_result(name)), "")
 
     def _outside_project(self, path: str) -> str:
         """Return a path's name if the user has files there, outside the project and the run."""
@@ -249,7 +258,7 @@ class ProjectOffer:
         unsent = self._unsent_variables()
         watched = [name for name in unsent if node.variables.get(name) != key_of(os.environ[name])]
         required = sorted(_given_variables().intersection(watched))
-        self._unsent_by_agent[agent] = required
+        self._unsent_by_agent[agent] = watched
         names = self._with_contents({name: sent[name] for name in sent.keys() - same})
         return Admission(
             entries={name: self._entry(name) for name in sorted(names)},
@@ -300,9 +309,15 @@ class ProjectOffer:
         return self._frozen_blocks.get(block) or self._blocks.respond(agent, block)
 
 
+def _cache_folders() -> list[str]:
+    """Return the folders that the user has named as caches, which libraries fill on each node."""
+    folders = (value for name, value in os.environ.items() if CACHE_VARIABLE.fullmatch(name))
+    return [name_of(each) for each in folders if os.path.isabs(each)]
+
+
 def _given_variables() -> set[str]:
     """Return the names of the variables with which the user's command has started.
 
-    A later one causes only a warning, because libraries set some here and on the nodes alike.
+    Libraries set later ones here and on the nodes alike, so only the job's own code can miss those.
     """
     return {*os.environ.get(GIVEN_VARIABLE, "").split("=")}

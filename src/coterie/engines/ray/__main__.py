@@ -136,6 +136,8 @@ class AgentPlacer:
                         return
                     if "check" in command:
                         self._check_lacks(CHECK_TIMEOUT_S, is_last=True)
+                        if self._offer and (text := self._offer.missed_result()):
+                            self._report("fatal", text=text)
                         self._report("checked", silent=sorted({*self._lack_refs.values()}))
                     else:
                         self._kill_agent(command["kill"])

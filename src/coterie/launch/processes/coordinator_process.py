@@ -493,7 +493,13 @@ class CoordinatorProcess:
         recorder = self._recorder
         self._flush()
         if self.job.script:  # The agent of a task ends by itself if it misses something.
-            self._agents.check_results()
+            is_done = not (run.failure or run.stop_reason)
+            members = run.membership.members  # Agents with shared batches have left by now.
+            self._agents.check_results(
+                lambda name: is_done and (name in members or run.has_final_weights(name))
+            )
+            if is_done and self._project:
+                run.failure = printable(self._project.offer.missed_result())
         if self._agents.fatal_error:  # Any other failure is probably its consequence.
             run.failure = self._agents.fatal_error
             run.is_model_lost = False

@@ -26,6 +26,8 @@ READS_VARIABLE = "COTERIE_WATCH_READS"  # is set if this machine may lack a file
 FILTER_VARIABLE = "COTERIE_WATCH_FILTER"
 NAMES_VARIABLE = "COTERIE_WATCH_VARIABLES"  # those that differ here, joined by equal signs
 REQUIRED_VARIABLE = "COTERIE_REQUIRED_VARIABLES"  # A process that reads one of these ends.
+# Libraries may have set these on the user's machine, so only the job's own code can miss one.
+LATE_VARIABLE = "COTERIE_LATE_VARIABLES"
 EXIT_CANNOT_RUN = 78  # of an agent whose machine cannot give the job what it needs
 APPENDED = "a"
 REPLACED = "r"
@@ -101,6 +103,7 @@ class _Watcher:
         self._has_reads = READS_VARIABLE in os.environ
         self._names = {*filter(None, os.environ.get(NAMES_VARIABLE, "").split("="))}
         self._required = os.environ.get(REQUIRED_VARIABLE, "").split("=")
+        self._late_names = {*filter(None, os.environ.get(LATE_VARIABLE, "").split("="))}
         self._has_filter = FILTER_VARIABLE in os.environ
         self._own_descriptor = int(os.environ.get(FILTER_VARIABLE, 0))
         self._store = os.path.join(os.path.dirname(os.path.dirname(self._log)), "")
@@ -134,7 +137,7 @@ class _Watcher:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder(self._find_writers))
         for name in NATIVE_WRITERS.keys() & sys.modules.keys():
             self._watch_writers(sys.modules[name])
-        if self._names:
+        if self._names or self._late_names:
             self._watch_variables()
 
     def _record(self, kind: str, text: str) -> None:
@@ -329,7 +332,7 @@ class _Watcher:
 
     def _see_variable(self, name: str) -> None:
         self._record(VARIABLE, name)
-        if name in self._required:
+        if name in self._required or name in self._late_names:
             text = f"It reads {name}. To send variables, name them with --env or --secret."
             os.write(2, f"coterie: {text}\n".encode(errors="replace"))
             os._exit(EXIT_CANNOT_RUN)
@@ -409,6 +412,15 @@ class _Watcher:
 
         return make
 
+    def _is_read_by_job(self, frame: Any) -> bool:
+        """Return whether the job's own code reads a variable, other than to give it a default."""
+        while frame and frame.f_globals.get("__name__") in ("os", "collections.abc"):
+            if frame.f_code.co_name == "setdefault":
+                return False
+            frame = frame.f_back
+        file = frame.f_code.co_filename if frame else "<"
+        return not ("-packages" in file or file.startswith(("<", PACKAGE_FOLDER, *self._standard)))
+
     def _watch_variables(self) -> None:
         kind: Any = type(os.environ)
         get, iterate = kind.__getitem__, kind.__iter__
@@ -423,7 +435,12 @@ class _Watcher:
             name = key.upper() if os.name == "nt" else key
             if name in self._names:
                 self._see_variable(name)
-            return get(variables, key)
+            try:
+                return get(variables, key)
+            except KeyError:
+                if name in self._late_names and self._is_read_by_job(sys._getframe(1)):
+                    self._see_variable(name)
+                raise
 
         def read_all(variables: Any) -> Iterator[Any]:
             keys = [*iterate(variables)]
