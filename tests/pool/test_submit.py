@@ -1,6 +1,7 @@
 """What `coterie submit` checks, copies and queues, and the commands that change the queue."""
 
 import json
+import os
 import sqlite3
 from pathlib import Path
 
@@ -13,9 +14,10 @@ from coterie.cluster.workspaces.consent import Consent
 from coterie.config.job import dump_job, parse_job
 from coterie.config.user_code import read_sources
 from coterie.config.yaml_io import read_yaml
+from coterie.errors import JobError
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import script_job
-from coterie.pool import queued_run, submission
+from coterie.pool import queued_run, request_checks, submission
 from coterie.pool.freezing import freeze
 from coterie.pool.queue import Queue, Submission
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
@@ -285,6 +287,20 @@ def test_a_sweep_is_found_by_the_name_that_it_was_given(project):
 )
 def test_an_option_without_an_effect_is_reported(project, words, warning):
     assert warning in " ".join(command("submit", *words.split())["sent"])
+
+
+def test_a_file_on_standard_input_is_refused_unless_a_loop_reads_it(project):
+    earlier = os.dup(0)
+    try:
+        with open("shop.py", "rb") as file:
+            os.dup2(file.fileno(), 0)
+        with pytest.raises(JobError, match="no standard input"):
+            request_checks._check_standard_input()
+        os.read(0, 1)
+        assert command("submit", "python", "shop.py")["jobs"]
+    finally:
+        os.dup2(earlier, 0)
+        os.close(earlier)
 
 
 def test_a_run_that_is_stopped_between_two_coordinators_is_interrupted(project, monkeypatch):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -57,6 +56,7 @@ def checked_request(settings: SubmitSettings, queue: Queue, offered: list[str]) 
     consent = _checked_consent(settings)
     if settings.is_command:
         check_command(settings.words, awaits_jobs=settings.awaits_jobs)
+        _check_standard_input()
         offered += _command_warnings(settings)
     option_names = {word.partition("=")[0] for word in settings.words}
     for name in sorted(MISPLACED_OPTIONS & option_names):
@@ -116,12 +116,22 @@ def _checked_consent(settings: SubmitSettings) -> Consent:
     return consent
 
 
+def _check_standard_input() -> None:
+    """Refuse a redirected file, unless a loop of the shell is reading it."""
+    try:
+        is_redirected = os.fstat(0).st_size and not os.lseek(0, 0, os.SEEK_CUR)
+    except OSError:  # Standard input is closed, or is a pipe.
+        return
+    if is_redirected:
+        raise JobError(
+            "A job has no standard input, so it would not receive that file. Redirect the file "
+            "within the job, as in `sh -c 'COMMAND < FILE'`."
+        )
+
+
 def _command_warnings(settings: SubmitSettings) -> list[str]:
     """Return a line for each thing that another program's job ignores."""
     lines = []
-    with suppress(OSError):  # Standard input may be closed.
-        if os.fstat(0).st_size:
-            lines.append("A job has no standard input. Redirect it within `sh -c` instead.")
     if settings.best and not settings.has_sweep:
         lines.append("warning: A command ignores --best. Add --sweep, or remove it.")
     if (settings.max_devices or 1) > (settings.min_devices or 1):

@@ -43,6 +43,7 @@ class SingleScores:
         self._run: RunRecorder | None = None  # while the run is open
         self._num_scores = 0
         self._direction_text = ""
+        self._failure = ""  # why the run lacks a result although its script has ended
 
     def report(self, model: nn.Module, metrics: Mapping[str, float]) -> None:
         """Log the metrics, and write the weights if they are the best so far."""
@@ -82,7 +83,10 @@ class SingleScores:
         self._run = None
         error = getattr(sys, "last_value", None)  # what the script raised and did not catch
         with run:
-            if error is earlier_error:
+            if error is earlier_error and self._failure:
+                print(self._failure, file=sys.stderr)
+                run.fail(self._failure)
+            elif error is earlier_error:
                 run.finish("the script ended")
             elif isinstance(error, Exception):
                 run.fail(f"The script raised {quoted(error)}")
@@ -158,7 +162,7 @@ class TrackedScript(SingleScores):
             with atomic_write(path) as partial, partial.open("wb") as file:
                 file.writelines(tensor_parts(model.state_dict(), {}))
         except OSError as error:
-            run.warn(f"The final weights could not be written: {error}")
+            self._failure = f"The final weights could not be written: {error}"
 
 
 def script_name() -> str:
