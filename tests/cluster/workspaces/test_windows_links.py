@@ -78,15 +78,14 @@ def test_the_snapshot_of_a_command_has_neither_data_nor_secrets():
     assert read(Started(frozen).folder) == files
 
 
-def test_a_snapshot_names_its_hard_links_and_the_private_files_that_it_lacks():
+def test_a_snapshot_has_hard_links_and_names_the_private_files_that_it_lacks():
     write(Path(), {"scans.h5": "data", ".env": "password", "images/a.png": "image"})
     frozen = submit_script()
     assert (SNAPSHOT / "scans.h5").samefile("scans.h5")
     assert (SNAPSHOT / "images").samefile("images")
     assert not (SNAPSHOT / ".env").exists()
     of_task = frozen.plan.model_copy(update={"kind": "task"})
-    linked, absent = snapshot.describe_missing_links(of_task, frozen.project)
-    assert "has hard links to scans.h5." in linked
+    (absent,) = snapshot.describe_missing_links(of_task, frozen.project)
     assert "has no link to .env." in absent
 
 

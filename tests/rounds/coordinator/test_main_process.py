@@ -52,8 +52,6 @@ def test_a_takeover_is_reported(start):
     h.kill("a")
     h.run_to_end()
     assert "from a to b" in h.events_of("main_process", member="b")[0]["text"]
-    (state,) = summary_notes(h.run)
-    assert "moved from a to b" in state
 
 
 def test_the_role_returns_to_the_users_machine(start):

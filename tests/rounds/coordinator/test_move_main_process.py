@@ -144,5 +144,5 @@ def test_a_restarted_coordinator_knows_where_and_when_to_return(h):
     h.run_until(lambda: moves(h))
     again = Coordinator(h.run.job, 2, None, json.loads(json.dumps(h.events))).run.progress
     role = again.main_role
-    assert (role.agent, role.home, again.earlier_main_agents) == ("b", "a", [])
+    assert (role.agent, role.home) == ("b", "a")
     assert role.return_step == h.run.progress.main_role.return_step

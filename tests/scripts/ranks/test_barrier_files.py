@@ -591,17 +591,6 @@ def test_a_file_that_an_early_listing_of_the_project_lacks_is_named(run, first, 
     assert run.finish().partition(" or read")[0] == expected
 
 
-@pytest.mark.parametrize("has_barrier", [False, True])
-def test_a_lost_machine_may_have_had_a_file_beside_those_in_the_project_folder(run, has_barrier):
-    for name in NAMES:
-        with run.rank(name):
-            write(f"{name}.pt")
-            os.utime(f"{name}.pt", (time.time() - 1,) * 2)
-    if has_barrier:
-        run.barrier()
-    assert ("when the script wrote desk.pt" in run.lose_laptop()) != has_barrier
-
-
 @pytest.mark.parametrize(("writer", "other"), [NAMES, NAMES[::-1]])
 def test_a_changed_folder_beyond_the_limits_of_a_scan_is_named(
     tmp_path, monkeypatch, writer, other
@@ -768,20 +757,3 @@ def test_a_change_among_more_reads_than_are_followed_is_named(run, monkeypatch, 
         Path("out/b").read_text()
     expected = "A rank may have missed out/b" if written == "out/b" else ""
     assert run.finish().partition(" or read")[0] == expected
-
-
-def test_a_lost_machine_may_have_had_a_first_file(run):
-    with run.rank("laptop"):
-        write("best.pt")
-    assert f"that file is only in {run.laptop}" in run.lose_laptop()
-
-
-@pytest.mark.parametrize("writer", NAMES)
-def test_a_lost_machine_that_used_to_save_may_have_had_a_last_file(run, monkeypatch, writer):
-    monkeypatch.setattr("coterie.scripts.file_hub.script_files.FILE_TIME_ERROR_NS", -(10**9))
-    with run.rank(writer):
-        write("best.pt")
-    run.barrier()
-    with run.rank(writer):
-        write("best.pt", "better")
-    assert ("best.pt" in run.lose_laptop()) == (writer == "laptop")

@@ -49,3 +49,11 @@ def test_an_exception_is_logged(monkeypatch):
     tracked_script.open_run.close()
     *_, error, stopped = read(FOLDER / "events.jsonl")
     assert (error["text"], stopped["ok"]) == ("The script raised KeyError: 'x'", False)
+
+
+def test_a_run_without_its_final_weights_has_failed():
+    loop()
+    (FOLDER / "final.safetensors").mkdir()
+    tracked_script.open_run.close()
+    *_, error, stopped = read(FOLDER / "events.jsonl")
+    assert ("could not be written" in error["text"], stopped["ok"]) == (True, False)

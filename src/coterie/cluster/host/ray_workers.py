@@ -101,9 +101,8 @@ class RayWorkers(WorkerSupervisor):
             time.sleep(POLL_S)
             list(self.reap(time.monotonic(), self.restart_after_s))
         # An agent that was lost has been checked until then, and a later one has taken its place.
-        if self.offers_project and (
-            names := ", ".join(filter(has_finished, sorted(self.unchecked)))
-        ):
+        names = ", ".join(filter(has_finished, sorted(self.unchecked)))
+        if names and self.offers_project:
             self.fatal_error = self.fatal_error or (
                 f"Ray has delivered no last report about {names}, so the script may have missed a "
                 "file there. Check the cluster with `ray status`, and resume the run."

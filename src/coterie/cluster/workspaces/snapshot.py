@@ -78,30 +78,23 @@ def link_to_project(plan: Plan, name: str) -> None:
 
 
 def describe_missing_links(plan: Plan, project: Tree) -> list[str]:
-    """Return a warning for each way in which a snapshot has to do without symbolic links."""
-    if not plan.snapshot or plan.kind == "command":
+    """Return a warning if a snapshot lacks private files, because it cannot link to them."""
+    if not plan.snapshot or plan.kind != "task":  # A script's code runs in its workspace.
         return []
     snapshot = path_of(plan.snapshot)
-    start = f"Without Windows' Developer Mode, {plan.relative(plan.snapshot)}"
-    warnings = []
-    linked = [f"{plan.top}/{each}" for each in file_links.present(snapshot)]
-    if names := plan.shown(each for each in linked if not roles.OF_TOOL.search(each)):
-        warnings.append(
-            f"{start} has hard links to {names}. They keep their content if you delete or replace "
-            "these files after the job has started."
-        )
     absent = []
     for name, item in project.items():
         place = place_in(snapshot, plan.top, name)
         is_private = item.kind == "file" and roles.PRIVATE.search(name)
         if is_private and place.parent.is_dir() and not os.path.lexists(place):
             absent.append(name)
-    if absent and plan.kind == "task":  # A script's code runs in its workspace, which has them.
-        warnings.append(
-            f"{start} has no link to {plan.shown(absent)}. The job's code finds private files in "
-            "its working folder, but not through `__file__`."
-        )
-    return warnings
+    if not absent:
+        return []
+    return [
+        f"Without Windows' Developer Mode, {plan.relative(plan.snapshot)} has no link to "
+        f"{plan.shown(absent)}. The job's code finds private files in its working folder, but not "
+        "through `__file__`."
+    ]
 
 
 def read_snapshot(plan: Plan) -> dict[str, Path]:

@@ -382,7 +382,6 @@ def _apply_plan_event(run: Run, event: Event) -> None:
             role.return_step = event["return_step"] or role.return_step
         case "main_process":
             run.progress.main_role = MainRole()
-            run.progress.earlier_main_agents.append(event["previous"])
         case "owners":
             run.planning.task_owners = dict(event["tasks"])
         case "decision":

@@ -58,7 +58,6 @@ def follow_group(run: Run) -> None:
     if name != progress.main_agent and run.has_begun and progress.ledger.num_issued_steps:
         if name != role.agent:
             progress.main_moved_round = max(ack.round for ack in run.membership.group_acks.values())
-            progress.earlier_main_agents.append(progress.main_agent)
         text = f"The script's main process moves from {progress.main_agent} to {name}"
         run.outbox.log(
             events.MainProcess(
@@ -88,15 +87,9 @@ def complete_output(run: Run) -> None:
 
 
 def summary_notes(run: Run) -> list[str]:
-    """Say what a change of the script's main process may have cost."""
-    name = run.progress.main_agent
-    earlier = run.progress.earlier_main_agents
-    notes = [*run.progress.script_notes]
-    if run.job.script is None or not run.has_begun or not name:
-        return []
-    if earlier:
-        notes.append(f"The script's main process moved from {' to '.join([*earlier[-3:], name])}.")
-    return notes
+    """Return the script's warnings that the summary repeats."""
+    has_trained = run.job.script is not None and run.has_begun and run.progress.main_agent
+    return [*run.progress.script_notes] if has_trained else []
 
 
 def lacks_final_files(run: Run) -> bool:

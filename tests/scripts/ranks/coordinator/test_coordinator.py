@@ -468,3 +468,16 @@ def test_no_backup_gets_the_variables_of_ranks_that_may_not_share_data():
     cluster = Cluster(share_data=False, backup_on="pc")
     assert refusal("real-ranks/backup_on") in cluster.run.failure
     assert not cluster.run.num_attempts
+
+
+@pytest.mark.parametrize("is_end", [False, True])
+def test_a_rank_that_is_lost_after_rank_0_has_finished_fails_the_run(is_end):
+    cluster = Cluster()
+    cluster.train(8)
+    saved = RanksSaved(attempt=1, num_steps=8, files=("model",), meta={"is_end": is_end})
+    cluster.send(HOME, *split_file(1, "model", b"8"))
+    cluster.send(HOME, saved)
+    del cluster.statuses["pc"]
+    cluster.coordinator.handle_loss("pc", "it is silent", cluster.now_s)
+    cluster.wait(10)
+    assert cluster.run.failure.startswith("pc was lost after rank 0") == is_end

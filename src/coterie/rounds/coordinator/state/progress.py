@@ -112,7 +112,6 @@ class TrainingProgress:
         self.late_members: set[str] = set()  # that joined the group during training
         self.main_agent = ""  # which runs the script's main process
         self.main_role = MainRole()
-        self.earlier_main_agents: list[str] = []
         self.main_moved_round = -1  # the last round before the newest change of that agent
         self.script_notes: list[str] = []  # warnings that the summary repeats
         self.step_losses = StepLosses()

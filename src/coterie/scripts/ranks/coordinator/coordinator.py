@@ -53,6 +53,11 @@ UNSAVED_NOTE = (
     "Coterie cannot restore this script's state. With --resume, the script starts again, and "
     "continues only if it loads its own checkpoint."
 )
+LOST_AT_END_ERROR = (
+    "{names} was lost after rank 0 had finished the script, but before its own ranks had. The "
+    "weights are saved, but a restart would not repeat what those ranks save at their end. If they "
+    "save files, copy those from that machine, and end the script with a barrier."
+)
 NO_STEP_NOTE = (
     "The script took no new step after its last start. If it has loaded its own checkpoint, use "
     "its own files, because the weights in the run folder may be older."
@@ -376,6 +381,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 stop = messages.Stop(reason=failure.cause, at_once=True, is_mismatch=True)
                 run.outbox.send(failure.unfit_agent, stop)
             run.fail(f"{failure.cause} {failure.remedy}".strip())
+        elif attempt.lost_agents and attempt.has_saved_end and not attempt.stop_reason:
+            run.fail(LOST_AT_END_ERROR.format(names=", ".join(attempt.lost_agents)))
         elif self._num_fruitless > MAX_RESTARTS:
             repeats = f"The ranks have failed {self._num_fruitless} times without getting further."
             run.fail(f"{failure.cause} {repeats} {failure.remedy}".strip())

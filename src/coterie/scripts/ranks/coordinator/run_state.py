@@ -40,6 +40,7 @@ class Attempt:
     first_step_s: float | None = None
     stop_reason: str = ""
     num_save_requests: int = 0
+    has_saved_end: bool = False  # whether rank 0 has sent the state at the end of its script
     leaving_agents: set[str] = field(default_factory=set)  # have received SIGTERM
     dismissed_agents: set[str] = field(default_factory=set)  # have then left in order
     stepped_s: float | None = None  # when rank 0 last reported a step
@@ -227,6 +228,7 @@ class RanksRun(BaseRun):
         }
         data = CheckpointData(saved.num_steps, {n: received[n] for n in saved.files}, meta)
         self.outbox.checkpoints.append(data)
+        attempt.has_saved_end = bool(meta.pop("is_end", False))
         is_restorable = meta.get("is_restorable", True) and not self.progress.why_not_restorable
         if is_restorable or not self.progress.has_passed_over:
             self.snapshot = data if is_restorable else None

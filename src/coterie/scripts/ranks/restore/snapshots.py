@@ -148,6 +148,7 @@ class SnapshotWriter:
         shapes = {name: tuple(p.shape) for name, p in model.named_parameters() if p.requires_grad}
         layout = describe_layout(Layout(tuple(shapes), tuple(shapes.values())))
         meta = {"layout": layout, "is_restorable": (folder / RANKS_FILE).exists()}
+        meta["is_end"] = (folder / END_FILE).exists()
         if meta["is_restorable"]:
             meta["began_s"] = self.began_s
         self._link.report_snapshot(folder, num_steps, meta)
