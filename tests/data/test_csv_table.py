@@ -175,6 +175,7 @@ def test_a_sample_that_is_called_total_stays():
         'text,stars\n"Well, yes\nno",5\nfine,3\n',
         'text,label\n"One\ntwo",bad\n',
         'text,label\n"Well, yes\nno",bad\n',
+        'text,label\n"It was 1,000 or 2,000\nor 3,000",bad\n',
         'text,label\n"Roses are red,\nviolets are blue,\nand so are you",poem\n',
     ],
 )

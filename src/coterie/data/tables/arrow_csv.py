@@ -177,7 +177,9 @@ class _Body:
     def _joined(self, line: int, num_lines: int, cells: tuple[str, ...]) -> tuple[Record, bool]:
         lines = [self._line(number) for number in range(line, line + num_lines)]
         record = Record(line, line + num_lines - 1, cells)
-        return record, CsvText(lines, self._separator, line).could_be_rows(record, self._is_padded)
+        return record, CsvText(lines, self._separator, line).could_be_rows(
+            record, len(cells), self._is_padded
+        )
 
     def _line(self, number: int) -> str:
         start, end = self._offsets_L[number - self._first_line :][:2]

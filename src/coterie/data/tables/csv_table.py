@@ -124,11 +124,13 @@ class CsvText:
             last_line = reader.line_num - 1 + self.first_line
             yield Record(start + self.first_line, last_line, tuple(cells))
 
-    def could_be_rows(self, record: Record, is_padded: bool) -> bool:
+    def could_be_rows(self, record: Record, width: int, is_padded: bool) -> bool:
         """Check whether a record of several lines may be rows between two stray quotes."""
-        lines = [line for line in self._lines_of(record) if line.strip()]
-        if any(line.count(self.separator) + 1 < len(record.cells) for line in lines):
-            return False
+        for line in filter(str.strip, self._lines_of(record)):
+            # Other cells of the line may be quoted properly.
+            widths = [each.count(self.separator) + 1 for each in (line, _QUOTED.sub("", line))]
+            if width not in widths:
+                return False
         if self.separator == "\t" or is_padded:
             return True
         # In a text, a comma is punctuation, which a space or the end of the line follows.
@@ -467,7 +469,7 @@ def _table_of(
         raise JobError("The table has no rows below its header. Add the samples.")
     spanning = [record for record in kept if record.last_line > record.line]
     is_padded = source.is_padded()
-    joined = {record: source.could_be_rows(record, is_padded) for record in spanning}
+    joined = {record: source.could_be_rows(record, width, is_padded) for record in spanning}
     notes += [*_empty_rows(body, width), *check_joined(joined, width), *totals]
     notes += _check_widths(samples, names)
     repeats = [line for line, cells in samples if header and width > 1 and cells == header.cells]
