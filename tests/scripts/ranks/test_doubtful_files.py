@@ -150,3 +150,14 @@ def test_a_main_process_that_was_lost_while_it_exited(run, has_left):
     run.hub._peers["laptop"].heard_s -= 60
     run.hub.finish(lambda: "laptop")
     assert ("exit handlers" in run.hub.failure) != has_left
+
+
+@pytest.mark.parametrize("then_trains", [False, True])
+def test_a_script_without_steps_has_results_outside_the_project(run, monkeypatch, then_trains):
+    monkeypatch.setattr("tempfile.gettempdir", lambda: str(run.top / "temporary"))
+    write(run, "laptop", outside := run.top / "predictions.csv")
+    os.utime(outside, (0, 0))
+    if then_trains:
+        run.step()
+    run.finish()
+    assert ("predictions.csv on laptop" in run.hub.failure) != then_trains

@@ -242,6 +242,8 @@ class WriteWatcher:
         folders = [tempfile.gettempdir(), "/dev", sys.prefix, *caches]
         expected = [self.files.project, *(Path(each).resolve() for each in folders if each)]
         node_copy = os.environ.get(NODE_COPY_VARIABLE)  # It lies in the temporary folder.
+        # Without a step, nothing separates the files of a rank's set-up from its results.
+        only_infers = self.uses is not None and self._first_step_ns is None
         for path in map(Path, list(self._created) if self._is_main() else ()):
             is_elsewhere = not any(map(path.is_relative_to, expected))
             if node_copy and path.is_relative_to(node_copy):
@@ -249,8 +251,9 @@ class WriteWatcher:
             is_cache = any(UNWATCHED.fullmatch(p) or p in CACHE_FOLDERS for p in path.parts)
             if is_elsewhere and not is_cache and path.is_file():
                 is_setting = any(part.startswith(".") for part in path.parts)  # of some tool
-                result = "" if is_setting else self._as_result(path.as_posix(), stamp_of(path))
-                self._withhold(path.as_posix(), ELSEWHERE, result=result)
+                name = path.as_posix()
+                result = name if only_infers else self._as_result(name, stamp_of(path))
+                self._withhold(name, ELSEWHERE, result="" if is_setting else result)
 
     def _withhold_hidden(self, scan: FolderScan) -> None:
         """Have the run name the hidden folders in which the script has left files here."""
