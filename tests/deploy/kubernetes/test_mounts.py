@@ -98,7 +98,7 @@ def test_possible_inputs_reach_the_pods_unless_the_user_declines(tmp_path):
     script, out = script_with(tmp_path, ""), tmp_path / "out"
     done = run_deploy("kubernetes", script, "--out", out, "--memory=1Gi", "--image=team/own:1")
     assert done.exit_code == 2
-    assert "The pods would lack data, nets/sizes.json, orders.yaml." in done.output
+    assert "The pods would lack data, nets/sizes.json. Pass" in done.output
     assert "ConfigMap/train-code" not in generate(out, script)
     assert '"/app/data/"' in (out / "image/Containerfile").read_text()
     assert "ConfigMap/train-code" in generate(out, script, "--code files")

@@ -19,7 +19,7 @@ from coterie.cli.deployment.deploy_image import (
 from coterie.cli.deployment.deploy_options import JOB_SUFFIXES, KubernetesOptions
 from coterie.config.data_names import is_on_hub
 from coterie.config.data_paths import data_paths, model_paths
-from coterie.config.job import Job
+from coterie.config.job import Job, load_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.config.support import unsupported
@@ -125,7 +125,8 @@ def write_deployment(
     if isinstance(work, Training) and options.code == "files" and sources and not has_chosen_code:
         known = [Path(source), out, options.runs, *(Path(root, n) for n in (*sources, *data))]
         named = [name for name in _named_files(work.job, Path(root)) if name not in sources]
-        lacking = join_some([*dict.fromkeys([*named, *other_files(Path(root), known)])], ", ")
+        others = (n for n in other_files(Path(root), known) if not _is_job_file(Path(root, n)))
+        lacking = join_some([*dict.fromkeys([*named, *others])], ", ")
         if lacking and options.image:  # The instructions push that image, which needs consent.
             raise JobError(
                 f"The pods would lack {lacking}. Pass --code image to copy the folder into the "
@@ -215,6 +216,14 @@ def _project_folder(root: Path, options: KubernetesOptions) -> Path:
     # A home folder also holds other projects, and a volume or a store has the script's own folder.
     is_project = folder in root.parents and not Path.home().resolve().is_relative_to(folder)
     return folder if is_project and options.code in ("files", "image") else root
+
+
+def _is_job_file(path: Path) -> bool:
+    """Return whether a file describes another job, which is no input of this one."""
+    try:
+        return path.suffix in (".yaml", ".yml") and bool(load_job(path))
+    except JobError:
+        return False
 
 
 def _named_files(job: Job, folder: Path) -> Iterator[str]:
