@@ -454,3 +454,9 @@ def test_scripts_with_other_loaders_are_refused(harness):
     h.send_hello("a")
     h.send("a", h.task_ready().model_copy(update={"batch": 1}))
     assert "batch size of 1 is too small for 2 agents" in h.run.failure
+
+
+def test_a_run_that_stops_before_it_trains_reports_no_step(harness):
+    h = harness(2).connect("a")
+    h.stop()
+    assert not h.run_to_end().events_of("progress")

@@ -366,7 +366,8 @@ def finish(run: Run) -> Steps:
     log_decision_outcome(run)
     run.progress.ledger.finalize()
     log_final(run)
-    run.outbox.log(progress_report(run))
+    if run.has_begun:  # Until then, a resumed run would report step 0.
+        run.outbox.log(progress_report(run))
     if run.final_failure:
         run.failure = run.final_failure
         run.outbox.log(events.Error(text=run.failure, traceback=run.failure_traceback))

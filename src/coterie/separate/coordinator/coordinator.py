@@ -412,7 +412,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             is_late = run.now_s > max(self._ending_since_s, last_sign_s) + GOODBYE_TIMEOUT_S
             if is_late or not run.membership.members:
                 run.add_checkpoint()
-                run.outbox.log(run.progress_report())
+                if run.has_begun:  # Until then, a resumed run would report step 0.
+                    run.outbox.log(run.progress_report())
                 run.is_done = True
             return
         if not run.has_begun and self._placement.has_join_timed_out and not self._start_late():
