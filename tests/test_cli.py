@@ -274,7 +274,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         "wait": ["names", "--json"],
         "cancel": ["names", "--json"],
         "stop": ["names", "--runs", "--json"],
-        "resume": ["names", "--runs", "--json"],
+        "resume": ["names", "--dashboard", "--runs", "--json"],
         "priority": ["level", "names", "--json"],
         "pause": ["--for", "--end", "--json"],
         "pairings": ["--revoke", "--json"],

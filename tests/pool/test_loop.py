@@ -6,11 +6,13 @@ import shutil
 
 import pytest
 
-from coterie.pool import job_process
+from coterie.pool import control, job_process
 from coterie.pool.dashboard import DashboardQueue
 from coterie.pool.loop import RETURN_S, SILENCE_S
 from coterie.pool.moves import MAX_VAIN_EXITS
-from coterie.pool.overview import overview, overview_lines
+from coterie.pool.overview import job_row, overview, overview_lines
+from coterie.runs.folder.overview import overview_of
+from tests.support.commands import coterie
 from tests.support.virtual_pool import VirtualPool
 
 
@@ -59,6 +61,39 @@ def test_a_failed_job_does_not_stop_the_others(make_pool):
     assert states(pool) == {"bad": "failed", "good": "done"}
     assert len(pool.starts["bad"]) == 1
     assert "ZeroDivisionError" in "\n".join(overview_lines(overview(pool.queue)))
+    assert "submit the job again" in "\n".join(overview_lines(overview(pool.queue)))
+
+
+def test_a_job_that_the_pool_gives_up_has_a_failed_run(make_pool):
+    pool = make_pool("own")
+    entry = pool.submit("job", 50)
+    pool.run_until(lambda: pool.trained["job"])
+    job_process.give_up(pool.queue, entry, "No device can run it.")
+    pool.drain()
+    assert overview_of(entry.submission.run_path).state == "failed"
+
+
+def test_runs_shows_a_job_that_waits_for_its_next_start_as_queued(make_pool, monkeypatch):
+    pool = make_pool("own")
+    pool.submit("long", 50)
+    pool.run_until(lambda: pool.trained["long"])
+    pool.submit("urgent", 50, priority=1)
+    pool.run_until(lambda: pool.trained["urgent"])
+    monkeypatch.setenv("COTERIE_POOL", str(pool.queue.folder))
+    lines = coterie(f"runs --runs {pool.folder}/runs").stdout.splitlines()
+    assert ["long", "queued"] in [line.split()[:2] for line in lines]
+
+
+@pytest.mark.parametrize(
+    ("is_script", "reason"), [(False, "To continue"), (True, "start it again")]
+)
+def test_a_stopped_job_is_promised_to_continue_only_if_it_has_saved(make_pool, is_script, reason):
+    pool = make_pool("own")
+    entry = pool.submit("job", 50, is_script=is_script)
+    pool.run_until(lambda: pool.trained["job"])
+    control.stop(pool.queue, [entry])
+    pool.run(3)
+    assert reason in job_row(pool.entry("job"))["reason"]
 
 
 def test_an_urgent_job_takes_the_only_device_and_no_step_is_repeated(make_pool):

@@ -10,8 +10,11 @@ from pathlib import Path
 
 from coterie.monitor.dashboard.app import Dashboard, running
 from coterie.monitor.dashboard.digest import Digest
+from coterie.pool.queue import Queue, Submission
+from tests.support.virtual_pool import built_in_plan
 
 TOKEN = "the-token"
+SCRIPT_JOB = "script: {path: train.py}"
 STORED = Path(__file__).parents[1] / "compat" / "version_1"
 
 
@@ -47,6 +50,22 @@ def append(folder, *events):
     with (folder / "events.jsonl").open("a") as file:
         file.writelines(json.dumps(each) + "\n" for each in events)
     return folder
+
+
+def job_run(folder, *events, job="batch: 8"):
+    """A run with a job file, as `train` and `run` write it."""
+    (append(folder, *events) / "job.yaml").write_text(job)
+    return folder
+
+
+def queue_of(project, **jobs):
+    """A queue without a pool. Each job is given by its name and the fields of its submission."""
+    queue = Queue(project / "pool")
+    for name, values in jobs.items():
+        paths = {"folder": str(project), "run_folder": f"runs/{name}"}
+        plan = built_in_plan(queue.folder)
+        queue.add([Submission(words=["train"], workspace=plan, **paths, **values)], 0)
+    return queue
 
 
 def stored_run(name, runs):

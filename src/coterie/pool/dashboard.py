@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from coterie.config.hidden_secrets import hide_secrets
-from coterie.pool import control, job_process
-from coterie.pool.overview import overview
-from coterie.pool.queue import Queue, priority_of
+from coterie.monitor.dashboard.actions import Work
+from coterie.pool import control
+from coterie.pool.overview import Row, keeps_progress, overview
+from coterie.pool.queue import Entry, Queue, priority_of
 
 HISTORY_S = 86_400.0
 NUM_ENDED = 50
 MAX_TURNS = 2000
-JOB_KEYS = ("id", "name", "state", "priority", "folder", "devices", "fraction", "eta_s", "ended_s")
+JOB_KEYS = (
+    *("id", "name", "state", "priority", "folder", "project", "url", "advice"),
+    *("fraction", "eta_s", "ended_s", "starts_again"),
+)
 
 
 @dataclass(frozen=True)
@@ -52,10 +56,14 @@ class DashboardQueue:
             own = (turn for turn in turns if turn["job"] == job["id"] and job["ended_s"])
             return [*dict.fromkeys(turn["device"] for turn in own)]
 
+        active = self.queue.active()
+        facts = {each.id: _facts(each, active) for each in active}
         jobs = [
             {key: job[key] for key in JOB_KEYS}
-            | {"project": job["project"], "devices": job["devices"] or last_devices(job)}
-            | {"reason": hide_secrets(job["reason"]).partition("\n")[0], "url": job["url"]}
+            | {"devices": job["devices"] or last_devices(job)}
+            | {"reason": hide_secrets(job["reason"]).partition("\n")[0]}
+            | {"can_retry": bool(job["ended_s"]) and _can_retry(job, state["jobs"])}
+            | facts.get(job["id"], {"work": Work.OTHER.name, "followers": []})
             for job in state["jobs"]
         ]
         shown = {key: state[key] for key in ("is_running", "devices", "warnings")}
@@ -70,10 +78,34 @@ class DashboardQueue:
         else:
             self.queue.update(job_id, {"ended_s": None}, priority=priority_of(action))
 
-    def cancel(self, run_folder: Path) -> bool:
-        """Cancel the job that has this run, and return whether there is one."""
-        for entry in self.queue.active() if self.queue.path.exists() else ():
-            if entry.submission.run_path.resolve() == run_folder.resolve():
-                job_process.cancel(self.queue, entry)
-                return True
-        return False
+
+def _can_retry(job: Row, jobs: Sequence[Row]) -> bool:
+    """Return whether a job that has ended can return to the queue on its own."""
+    aborted = {each["id"] for each in jobs if each["state"] in ("failed", "cancelled")}
+    is_superseded = any(e["folder"] == job["folder"] and e["id"] > job["id"] for e in jobs)
+    return job["id"] in aborted and not (is_superseded or aborted.intersection(job["after"]))
+
+
+def _facts(entry: Entry, active: Sequence[Entry]) -> dict[str, Any]:
+    """Return what decides the actions of a job that has not ended."""
+    ids = {entry.id}
+    followers = []
+    for each in active:  # A job can run only after earlier ones.
+        if ids.intersection(each.submission.dependencies):
+            ids.add(each.id)
+            followers.append(each.name)
+    facts: dict[str, Any] = {"work": _work(entry).name, "followers": followers}
+    if entry.state == "running" and (entry.is_cancelled or entry.is_held):
+        facts["state"] = "cancelling" if entry.is_cancelled else "stopping"
+    return facts
+
+
+def _work(entry: Entry) -> Work:
+    submission = entry.submission
+    if submission.is_server:
+        return Work.SERVER
+    if submission.is_batch or entry.state != "running":
+        return Work.OTHER
+    if submission.is_resumable:
+        return Work.RESUMABLE_PROGRAM
+    return Work.TRAINING if keeps_progress(entry) else Work.UNSAVED_SCRIPT

@@ -4,26 +4,18 @@ from __future__ import annotations
 
 import os
 import re
-import signal
-import time
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
-
-import psutil
 
 from coterie.errors import JobError
 from coterie.launch.display.output import WriteOutput
 from coterie.machine.console.shell_commands import shell_words
 from coterie.machine.processes.process_replacement import run_instead
 from coterie.machine.processes.python_command import module_command
-from coterie.machine.processes.signals import send_signal
 from coterie.runs.folder.find_run import SERVER_FILE
-from coterie.runs.folder.requests import send_request, take_request
-from coterie.runs.folder.run_lock import LOCK_FILE, check_unused, find_user
-
-POLL_S = 0.1
-REQUEST_S = 5.0  # after which a command that does not train or serve receives SIGTERM
+from coterie.runs.folder.requests import send_request
+from coterie.runs.folder.run_lock import check_unused, find_user
+from coterie.runs.folder.stopping import await_stop
 
 
 def stop_run(folder: Path) -> str:
@@ -32,13 +24,7 @@ def stop_run(folder: Path) -> str:
     if user is None:
         return f"{folder.name} is not running."
     send_request(folder, "stop")
-    takes_requests = (folder / "job.yaml").exists() or (folder / SERVER_FILE).exists()
-    due_s = time.monotonic() + REQUEST_S
-    while find_user(folder) == user:
-        is_due = not takes_requests and time.monotonic() > due_s
-        if is_due and _has_lock(user.get("pid", 0), folder) and take_request(folder, "stop"):
-            send_signal(user["pid"], signal.SIGTERM)
-        time.sleep(POLL_S)
+    await_stop(folder, user)
     return f"{folder.name} has stopped."
 
 
@@ -50,23 +36,19 @@ def running_servers(names: Iterable[str], runs: Path) -> list[str]:
     return [each.name for each in folders if pattern.fullmatch(each.name) and find_user(each)]
 
 
-def _has_lock(pid: int, folder: Path) -> bool:
-    """Check a process ID, which may come from another machine or container."""
-    with suppress(psutil.Error):
-        paths = [Path(each.path) for each in psutil.Process(pid).open_files()]
-        return folder.resolve() / LOCK_FILE in paths
-    return False
-
-
-def resume_run(folder: Path, runs: Path, as_json: bool, write_output: WriteOutput) -> int:
+def resume_run(
+    folder: Path, runs: Path, has_dashboard: bool, as_json: bool, write_output: WriteOutput
+) -> int:
     """Continue a run or a server in this terminal, and return its exit code."""
     check_unused(folder)
     if (folder / SERVER_FILE).exists():
         from coterie.launch.inference.serve import resume_server
 
-        resume_server(folder, write_output)
+        resume_server(folder, write_output, has_dashboard)
         return 0
     words = _training_words(folder, runs)
+    if has_dashboard:
+        words.insert(1, "--dashboard")
     if as_json:
         words.insert(1, "--json")
     return run_instead(module_command("coterie.cli", *words), os.environ)

@@ -36,7 +36,7 @@ from coterie.machine.processes.fork_client import (
 )
 from coterie.machine.processes.signals import send_signal
 from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State, StopCause
-from coterie.pool.run_claim import release_claim, renew_claim
+from coterie.pool.run_claim import is_claimed, release_claim, renew_claim
 from coterie.pool.time_limit import limiting_time
 from coterie.pool.versions import await_own_pool
 from coterie.runs.folder.run_lock import find_user
@@ -289,6 +289,8 @@ def _end_once(queue: Queue, entry: Entry, state: State, reason: str, was: State)
     except OSError as error:
         state = "failed"
         note = f"Its files stay in {hosting.home_of(entry).path}: {error}"
+    if state == "failed" and entry.started_s:
+        _log_failure(entry, hide_values(reason))
     first, newline, rest = reason.partition("\n")  # Screens show only the first line.
     reason = hide_values(f"{first} {note}".strip() + newline + rest)
     if has_ended := queue.update(
@@ -298,6 +300,21 @@ def _end_once(queue: Queue, entry: Entry, state: State, reason: str, was: State)
         release_claim(entry.submission)
         hosting.clean_up(queue, queue.get(entry.id))
     return has_ended
+
+
+def _log_failure(entry: Entry, reason: str) -> None:
+    """Record a failure that only the pool knows of. The run has seen just an interruption."""
+    from coterie.runs.folder.overview import overview_of
+    from coterie.runs.limits import INTERRUPTED
+    from coterie.runs.log import events
+    from coterie.runs.recorder import RunRecorder
+
+    folder = entry.submission.run_path
+    with suppress(CoterieError, OSError):
+        if is_claimed(entry.submission) and overview_of(folder).state in (INTERRUPTED, "cut short"):
+            with RunRecorder(folder) as run:
+                run.log(events.Error(text=reason))
+                run.finish(INTERRUPTED, failure=reason)
 
 
 @contextmanager

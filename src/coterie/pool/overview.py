@@ -14,6 +14,7 @@ from coterie.pool.decision.eligibility import Site
 from coterie.pool.hosts.records import Host, Hosts
 from coterie.pool.queue import PRIORITIES, Entry, Queue
 from coterie.pool.versions import pool_problem
+from coterie.runs.folder.stopping import can_save_script, last_progress
 from coterie.runs.log.event_text import aligned, format_duration, printable
 
 Row = Mapping[str, Any]
@@ -22,6 +23,11 @@ UNHEARD = dict[str, Any](kind="", label="", memory_bytes=0, held="", is_present=
 MIN_FREE_BYTES = 16 << 20  # A disk with less space counts as full.
 STATE_ORDER = ("running", "queued", "stopped", "failed", "cancelled", "done", "stopped early")
 STOPPED = "To continue, run: coterie resume {}"
+UNSAVED = "Coterie could not save the script's state. To start it again, run: coterie resume {}"
+FROZEN = (
+    "A resumed job runs the code that was frozen when it was submitted. To run corrected code, "
+    "submit the job again. If it has a checkpoint, add --resume to its command to continue."
+)
 AWAITED = "Its main process has ended, and it waits for {}. End any that it does not need."
 NO_POOL = "No pool is running, so no job starts or moves. Start one with: coterie pool"
 
@@ -82,6 +88,10 @@ def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
     is_running = entry.state == "running"
     used = [each for each in devices if is_running and each["job"] == entry.id]
     reason = describe_awaited(used) or entry.reason
+    is_resumed_by_user = entry.shown_state == "stopped" or entry.is_aborted
+    starts_again = bool(is_resumed_by_user and entry.started_s and not keeps_progress(entry))
+    if entry.shown_state == "stopped":
+        reason = (UNSAVED if starts_again else STOPPED).format(entry.name)
     return {
         "id": entry.id,
         "name": entry.name,
@@ -94,7 +104,9 @@ def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
         "devices": [each["name"] for each in used],
         "fraction": 1.0 if entry.state == "done" else entry.fraction,
         "eta_s": entry.eta_s if is_running else None,
-        "reason": STOPPED.format(entry.name) if entry.shown_state == "stopped" else reason,
+        "reason": reason,
+        "starts_again": starts_again,
+        "advice": failure_advice(entry),
         "is_in_background": any(each["awaited"] for each in used),
         "url": entry.url if is_running and entry.url else None,
         "after": entry.submission.dependencies,
@@ -102,6 +114,28 @@ def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
         "submitted_s": entry.submitted_s,
         "ended_s": entry.ended_s,
     }
+
+
+def keeps_progress(entry: Entry) -> bool:
+    """Return whether a job continues after a stop, instead of starting again."""
+    submission = entry.submission
+    if submission.is_resumable or not (submission.is_script or submission.is_command):
+        return True
+    return can_save_script(last_progress(submission.run_path))
+
+
+def failure_advice(entry: Entry) -> str:
+    """Say how to run corrected code, if the job's own code may have made it fail."""
+    return FROZEN if entry.state == "failed" and entry.started_s else ""
+
+
+def active_states(queue: Queue) -> dict[Path, str]:
+    """Return the state of each job that has not ended, by its run folder.
+
+    The log of a job that waits for its next start says only that the run was interrupted.
+    """
+    entries = queue.active() if queue.path.exists() else []
+    return {each.submission.run_path.resolve(): each.shown_state for each in entries}
 
 
 def describe_awaited(devices: Sequence[Row]) -> str:
@@ -146,6 +180,7 @@ def overview_lines(state: Row, shows_trials: bool = False) -> list[str]:
     """Return the screen of `coterie queue`."""
     jobs = state["jobs"] if shows_trials else fold_sweeps(state["jobs"])
     lines = list(job_lines(jobs)) or ["The queue is empty. Add a job with: coterie submit"]
+    lines += {job["advice"] for job in jobs} - {""}
     if state["num_hidden"]:
         lines.append(f"To show {state['num_hidden']} more jobs that have ended, add --all.")
     lines += [f"warning: {printable(each)}" for each in state["warnings"]]

@@ -14,10 +14,12 @@ from coterie.pool.queue import Entry
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
-from coterie.runs.log.process_logs import LOG_SUFFIX, append_line, trim_logs
+from coterie.runs.log.process_logs import LOG_SUFFIX, LogReader, append_line, trim_logs
 from coterie.runs.recorder import RunRecorder
+from coterie.tracebacks import split_traceback
 
 LOG = "agent-0"
+MAX_TRACEBACK_LINES = 200  # at the end of the output, in which a traceback is looked for
 EXIT_MEANINGS = {
     134: ", which means that compiled code has aborted.",
     137: ", which means that it was killed. The system does that when memory runs out, so lower "
@@ -64,7 +66,9 @@ class QueuedCommand:
             if not exit_code:
                 return run.finish(f"the command has ended on {machine}").exit_code, ""
             output = last_log_line(self._folder / f"{LOG}{LOG_SUFFIX}")
-            run.fail(text := f"{describe_failure(exit_code, machine)} {output}".strip())
+            text = f"{describe_failure(exit_code, machine)} {output}".strip()
+            lines = LogReader(self._folder, LOG).read_new_lines()[-MAX_TRACEBACK_LINES:]
+            run.fail(text, split_traceback("".join(f"\n{line.text}" for line in lines))[1].strip())
             return EXIT_FAILED, text
 
 

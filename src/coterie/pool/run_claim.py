@@ -56,6 +56,11 @@ def is_superseded(entry: Entry) -> bool:
     )
 
 
+def is_claimed(submission: Submission) -> bool:
+    """Return whether a job's folder still has that job's mark."""
+    return _read(submission.run_path) == submission.claim
+
+
 def claim_again(submission: Submission) -> None:
     submission.run_path.mkdir(parents=True, exist_ok=True)
     _write(submission.run_path, submission.claim)
@@ -63,7 +68,7 @@ def claim_again(submission: Submission) -> None:
 
 def release_claim(submission: Submission) -> None:
     """Remove the mark of a job that has ended, and its folder if the job has never started."""
-    if _read(submission.run_path) == submission.claim:
+    if is_claimed(submission):
         with suppress(OSError):
             (submission.run_path / CLAIM_FILE).unlink()
             submission.run_path.rmdir()

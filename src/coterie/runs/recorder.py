@@ -414,9 +414,10 @@ class RunRecorder:
             return RunEnd(EXIT_FAILED, {**results, "error": _with_checkpoint(failure, saved)})
         return RunEnd(EXIT_DONE if is_ok else EXIT_INTERRUPTED, results)
 
-    def fail(self, failure: str) -> RunEnd:
-        """Log an error, and end the run with it."""
-        self.log(events.Error(text=_with_checkpoint(failure, self.newest_checkpoint())))
+    def fail(self, failure: str, traceback: str = "") -> RunEnd:
+        """Log an error with the traceback of the user's code, and end the run with it."""
+        text = _with_checkpoint(failure, self.newest_checkpoint())
+        self.log(events.Error(text=text, traceback=traceback or events.OPTIONAL))
         return self.finish("", failure=failure)
 
 

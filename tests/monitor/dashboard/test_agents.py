@@ -9,8 +9,8 @@ from tests.support.dashboard import digest_of, event, unequal_run, work
 def test_a_straggler_is_named_until_it_keeps_pace():
     fast, slow = agents(digest_of(*unequal_run())).values()
     assert (fast["is_straggler"], slow["is_straggler"]) == (False, True)
-    figures = [fast[name] for name in ("per_s", "share", "ideal_share", "waiting")]
-    assert figures == pytest.approx([32, 0.5, 0.75, 0.7])
+    figures = [fast[name] for name in ("per_s", "share", "ideal_share")]
+    assert figures == pytest.approx([32, 0.5, 0.75])
     even = [work(name, time_s, 0.9) for time_s in range(16, 22) for name in ("fast", "slow")]
     assert not agents(digest_of(*unequal_run(), *even))["slow"]["is_straggler"]
 

@@ -5,14 +5,23 @@ import json
 import pytest
 
 from coterie.monitor.dashboard.catalog import RunCatalog
+from coterie.pool.dashboard import DashboardQueue
 from coterie.runs.folder.requests import take_request
 from coterie.runs.folder.run_lock import exclusive_use
-from tests.support.dashboard import append, dashboard_of, event, fetch, unequal_run
+from tests.support.dashboard import (
+    append,
+    dashboard_of,
+    event,
+    fetch,
+    job_run,
+    queue_of,
+    unequal_run,
+)
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    return append(tmp_path_factory.mktemp("runs") / "a", *unequal_run())
+    return job_run(tmp_path_factory.mktemp("runs") / "a", *unequal_run())
 
 
 @pytest.fixture(scope="module")
@@ -49,6 +58,26 @@ def test_only_a_running_run_is_asked(url, folder, action):
     with exclusive_use(folder):
         assert (fetch(address).status, take_request(folder, action)) == (405, False)
         assert (fetch(address, "POST").status, take_request(folder, action)) == (202, True)
+
+
+def test_an_action_of_an_earlier_start_or_that_is_not_offered_is_refused(tmp_path):
+    folder = append(tmp_path / "a", event("run", 7.5, agents=1))
+    with dashboard_of(RunCatalog([folder])) as url, exclusive_use(folder):
+        (stop,) = json.load(fetch(f"{url}api/run?run=a"))["status"]["actions"]
+        assert fetch(f"{url}api/save?run=a", "POST").status == 409
+        append(folder, event("run", 9.5, agents=1))
+        assert b"started again" in fetch(f"{url}api/{stop['path']}", "POST").read()
+        assert not any(take_request(folder, each) for each in ("save", "stop"))
+
+
+def test_stopping_a_jobs_run_holds_the_job_and_a_job_is_cancelled_only_once(tmp_path):
+    queue = queue_of(tmp_path, a={})
+    folder = job_run(tmp_path / "runs/a", event("run"))
+    with dashboard_of(RunCatalog([folder], pool=DashboardQueue(queue))) as url:
+        assert fetch(f"{url}api/stop?run=a", "POST").status == 202
+        assert queue.get(1).shown_state == "stopped"
+        paths = ("1/cancel", "1/cancel", "2/cancel")
+        assert [fetch(f"{url}api/jobs/{path}", "POST").status for path in paths] == [202, 409, 404]
 
 
 def test_a_stream_has_everything_then_changes_and_the_end_of_the_run(tmp_path):

@@ -26,7 +26,7 @@ def test_a_run_keeps_its_metrics_after_its_end(tmp_path):
 def test_a_log_that_is_gone_is_reported(tmp_path):
     run = WatchedRun(tmp_path)
     asyncio.run(run.catch_up())
-    assert b"cannot be read: No such file" in run.sections()["status"]
+    assert b"cannot be read: No such file" in run.sections("a")["status"]
 
 
 def test_the_table_of_runs_follows_their_logs(tmp_path):
@@ -43,7 +43,7 @@ def test_settings_hide_secrets_and_a_damaged_job_file_has_none(tmp_path):
     def settings(job_text):
         (append(tmp_path, event("run")) / "job.yaml").write_text(job_text)
         asyncio.run((run := WatchedRun(tmp_path)).catch_up())
-        return json.loads(run.sections()["settings"])
+        return json.loads(run.sections("a")["settings"])
 
     assert settings("token: abc\nurl: https://ann:s3cret@here/x\non: true") == [
         ["token", "***"],

@@ -1,6 +1,8 @@
-"""Runs and servers with breaks."""
+"""Runs and servers with breaks and failures."""
 
-from coterie.monitor.dashboard.view import run_state, sections
+import pytest
+
+from coterie.monitor.dashboard.view import failure, run_state, sections
 from tests.support.dashboard import digest_of, event, unequal_run
 
 
@@ -29,3 +31,29 @@ def test_an_agent_that_leaves_for_a_pause_has_not_failed():
     shown = sections(digest_of(event("run"), paused))
     assert [(row["state"], row["num_lost"]) for row in shown["agents"]] == [("left", 0)]
     assert not shown["marks"]["failure"]
+
+
+def test_times_include_the_start_and_end_with_the_run():
+    _, *trained = unequal_run()
+    ended = [event("stopped", time_s, reason="interrupted") for time_s in (15, 900)]
+    shown = sections(digest_of(event("run", prepared_s=4.0), *trained, *ended))
+    assert (shown["summary"]["duration_s"], sum(shown["time"]["run"].values())) == (19, 19)
+    assert (shown["time"]["run"]["start"], shown["decisions"][0]["duration_s"]) == (9, 9)
+
+
+@pytest.mark.parametrize(
+    ("error", "details"),
+    [
+        ({"text": "It raised", "traceback": "Traceback\n  line 3"}, "Traceback\n  line 3"),
+        (
+            {"text": "It raised\nTraceback (most recent call last):"},
+            "Traceback (most recent call last):",
+        ),
+        ({"text": "It raised"}, "first\nsecond"),
+    ],
+)
+def test_a_failure_has_its_traceback_or_else_the_last_output_of_this_start(error, details):
+    earlier = event("said", text="earlier"), event("error", text="Old", traceback="old")
+    said = [event("said", text=text) for text in ("first", "second")]
+    digest = digest_of(event("run"), *earlier, event("run"), *said, event("error", **error))
+    assert failure(digest) == {"message": "It raised", "details": details}

@@ -19,7 +19,7 @@ from coterie.cli.output import (
     runs_in,
     terminal_width,
 )
-from coterie.errors import JobError
+from coterie.errors import CoterieError, JobError
 from coterie.runs.folder.find_run import find_run, is_run
 
 app = typer.Typer(cls=Group, invoke_without_command=True)
@@ -40,11 +40,16 @@ def list_runs(
     with command_output(as_json) as write_output:
         from coterie.monitor.run_table.facts import RunFacts
         from coterie.monitor.run_table.table import RunTable
+        from coterie.pool.overview import active_states
+        from coterie.pool.queue import Queue
 
+        states = {}
+        with suppress(CoterieError):  # The runs can be listed without the queue.
+            states = active_states(Queue())
         found = {}
         for folder in runs_in(runs):
             with suppress(FileNotFoundError):  # The run has just been deleted.
-                found[folder.name] = RunFacts.read(folder)
+                found[folder.name] = RunFacts.read(folder).in_state(states.get(folder.resolve()))
         table = RunTable(found)
         rows = {row.name: row.as_dict() for row in table.rows}
         lines = table.lines(terminal_width()) if found else [f"No runs in {runs}."]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coterie.cli.help_screen import Command, Group
+from coterie.cli.inspection.dashboard import WithDashboard
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, WriteOutput, command_output
 from coterie.errors import EXIT_FAILED, JobError
 
@@ -150,18 +151,23 @@ def stop(names: Names, runs: RunsFolder = DEFAULT_RUNS_FOLDER, as_json: AsJson =
         write_output({"jobs": rows, "runs": [*map(str, folders)]}, lines)
 
 
-def resume(names: Names, runs: RunsFolder = DEFAULT_RUNS_FOLDER, as_json: AsJson = False) -> None:
+def resume(
+    names: Names,
+    dashboard: WithDashboard = False,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+) -> None:
     """Continue runs, servers or queued jobs that were stopped, were cancelled or have failed.
 
-    A queued job returns to the queue, with the jobs that have failed because of it. Any other run
-    or server continues in this terminal.
+    A queued job returns to the queue, with the jobs that have failed because of it, and keeps the
+    code of its submission. Any other run or server continues in this terminal.
 
         coterie resume support
     """
     with command_output(as_json) as write_output:
         from coterie.pool import control
         from coterie.pool.direct_runs import resume_run
-        from coterie.pool.overview import NO_POOL
+        from coterie.pool.overview import NO_POOL, failure_advice
         from coterie.pool.queue import Queue
 
         jobs = Queue()
@@ -169,8 +175,15 @@ def resume(names: Names, runs: RunsFolder = DEFAULT_RUNS_FOLDER, as_json: AsJson
         if folders and len(names) > 1:
             raise JobError(f"{folders[0].name} continues in this terminal. Resume it on its own.")
         if folders:
-            raise typer.Exit(resume_run(folders[0], runs, as_json, write_output))
+            raise typer.Exit(resume_run(folders[0], runs, dashboard, as_json, write_output))
+        if dashboard:
+            raise JobError(
+                "A queued job does not continue in this terminal. Remove --dashboard, and watch "
+                "the job with: coterie dashboard"
+            )
         _show(control.resume(jobs, entries), write_output)
+        if advice := next(filter(None, map(failure_advice, entries)), ""):
+            write_output(None, [advice])
         if not jobs.has_pool():
             write_output(None, [NO_POOL])
 

@@ -395,7 +395,7 @@ class SingleDeviceRun:
         except NonFiniteError as earlier:
             return self.run.fail(str(earlier))
         raised = with_fitting_batch(describe_raised(error), error, self.learner, self.job.batch)
-        return self.run.fail(failure_text(self.job, AGENT_NAME, raised))
+        return self.run.fail(failure_text(self.job, AGENT_NAME, raised), raised.traceback)
 
     def _save_steps(self) -> None:
         """Save the steps that were complete when an exception was raised."""

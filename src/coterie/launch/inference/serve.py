@@ -83,7 +83,7 @@ def serve(sources: Sequence[str], settings: ServeSettings, report: WriteOutput) 
             _run_route(session, _with_code_root(found[0], settings.code_root))
 
 
-def resume_server(folder: Path, report: WriteOutput) -> None:
+def resume_server(folder: Path, report: WriteOutput, has_dashboard: bool = False) -> None:
     """Serve again as the server with this log folder did, from the same working folder."""
     folder = folder.resolve()
     working_folder, sources, settings = read_restart_file(folder)
@@ -93,7 +93,8 @@ def resume_server(folder: Path, report: WriteOutput) -> None:
         raise JobError(
             f"Cannot enter the server's working folder: {error}. Run `coterie serve` again."
         ) from None
-    serve(sources, replace(settings, log_to=folder), report)
+    has_dashboard = has_dashboard or settings.dashboard
+    serve(sources, replace(settings, log_to=folder, dashboard=has_dashboard), report)
 
 
 def has_weights(source: str, settings: ServeSettings) -> bool:

@@ -101,7 +101,6 @@ def agent_rows(agents: Mapping[str, AgentRecord]) -> dict[str, dict[str, Any]]:
             "per_s": agent.recent_samples / spent_s[name] if name in working else None,
             "share": shares.get(name),
             "ideal_share": ideal.get(name),
-            "waiting": waiting.get(name),
             "is_straggler": delay.get(name, 0.0) >= STRAGGLER_DELAY,
             "memory_bytes": agent.memory_bytes,
             "available_bytes": agent.available_bytes,

@@ -15,6 +15,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from hmac import compare_digest
 from pathlib import Path
+from typing import Any
 
 import orjson
 import uvicorn
@@ -26,8 +27,11 @@ from starlette.routing import Route
 
 from coterie.errors import CoterieError
 from coterie.monitor.dashboard import metrics
-from coterie.monitor.dashboard.catalog import RunCatalog, WatchedRun, differences
+from coterie.monitor.dashboard.actions import Action, Job
+from coterie.monitor.dashboard.catalog import RunCatalog, WatchedRun, differences, jobs_by_run
 from coterie.runs.folder.requests import REQUESTS, RunRequest, send_request
+from coterie.runs.folder.run_lock import find_user
+from coterie.runs.folder.stopping import await_stop
 
 PAGE_FOLDER = Path(__file__).with_name("page")
 UPDATE_S = 1.0
@@ -95,40 +99,60 @@ class Dashboard:
         text = metrics.exposition({name: (r.state, r.log.digest) for name, r in runs.items()})
         return Response(text, headers=HEADERS, media_type=metrics.MEDIA_TYPE)
 
-    async def _named_run(self, request: Request) -> WatchedRun:
+    async def _current_queue(self) -> dict[str, Any] | None:
+        self._catalog.forget_queue()
+        return await asyncio.to_thread(self._catalog.queue)
+
+    async def _named_run(self, request: Request) -> tuple[str, WatchedRun, Job | None]:
         name = request.query_params.get("run", "")
         if (run := self._catalog.watch([name]).get(name)) is None:
             text = f"This dashboard has no run named {name!r:.80}. Pass a name with ?run=NAME."
             raise HTTPException(404, text, HEADERS)
         await run.catch_up()
-        return run
+        return name, run, jobs_by_run(await self._current_queue()).get(name)
 
     async def _run(self, request: Request) -> Response:
-        body = orjson.dumps(_changes({}, (await self._named_run(request)).sections()))
+        name, run, job = await self._named_run(request)
+        body = orjson.dumps(_changes({}, run.sections(name, job)))
         return Response(body, headers=HEADERS, media_type="application/json")
 
     async def _ask(self, wanted: RunRequest, request: Request) -> Response:
-        run = await self._named_run(request)
-        pool = self._catalog.pool if wanted == "stop" else None
+        name, run, job = await self._named_run(request)
+        start = str(run.log.digest.latest.get("run", {}).get("time_s", ""))
+        if request.query_params.get("start", start) != start:
+            text = f"{name} has been started again since then. Check it, and try again."
+            raise HTTPException(409, text, HEADERS)
+        _check_offered(wanted, run.actions(name, job), name, run.state)
+        if wanted == "stop" and job and not job["ended_s"]:
+            return await self._change_job(job["id"], wanted)
+        folder = run.log.folder
+        user = find_user(folder)
         try:
-            # A pool would resume a run that has only been stopped.
-            if pool is not None and await asyncio.to_thread(pool.cancel, run.log.folder):
-                return Response(status_code=202)
-            if run.state != "running":
-                raise HTTPException(409, f"The run is not running. Its state is: {run.state}.")
-            send_request(run.log.folder, wanted)
+            send_request(folder, wanted)
         except CoterieError as error:
             raise HTTPException(403, str(error), HEADERS) from None
+        if wanted == "stop" and user is not None:  # A script that runs alone needs a signal.
+            threading.Thread(target=await_stop, args=(folder, user), daemon=True).start()
         return Response(status_code=202)
 
     async def _job(self, request: Request) -> Response:
-        if (pool := self._catalog.pool) is None:
-            raise HTTPException(404, "This dashboard has no queue. Run: coterie dashboard", HEADERS)
-        given = request.path_params
+        job_id = request.path_params["id"]
+        wanted = request.path_params["action"]
+        queue = await self._current_queue() or {"jobs": []}
+        for job in queue["jobs"]:
+            if job["id"] == job_id:
+                _check_offered(wanted, job["actions"], job["name"], job["state"])
+                return await self._change_job(job_id, wanted)
+        text = f"This dashboard shows no job {job_id}. List the jobs with: coterie queue --all"
+        raise HTTPException(404, queue.get("error", text), HEADERS)
+
+    async def _change_job(self, job_id: int, action: str) -> Response:
+        assert self._catalog.pool is not None
         try:
-            await asyncio.to_thread(pool.change, given["id"], given["action"])
+            await asyncio.to_thread(self._catalog.pool.change, job_id, action)
         except CoterieError as error:
             raise HTTPException(409, str(error), HEADERS) from None
+        self._catalog.forget_queue()
         return Response(status_code=202)
 
     async def _stream(self, request: Request) -> Response:
@@ -147,7 +171,11 @@ class Dashboard:
             names = list(runs)
             limit_s = UPDATE_S if sent else FIRST_READ_S
             are_read = [await run.catch_up(limit_s / len(runs)) for run in runs.values()]
-            before, sent = sent, {name: run.sections() for name, run in runs.items()}
+            jobs = jobs_by_run(queue)
+            before, sent = (
+                sent,
+                {name: r.sections(name, jobs.get(name)) for name, r in runs.items()},
+            )
             old_table, table = table, await asyncio.to_thread(self._catalog.table)
             update = {
                 "runs": list(self._catalog.folders()),
@@ -160,6 +188,12 @@ class Dashboard:
             yield b"data: %b\n\n" % orjson.dumps(update)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.closing.wait(), UPDATE_S if all(are_read) else 0)
+
+
+def _check_offered(wanted: str, actions: Sequence[Action], name: str, state: str) -> None:
+    if wanted not in (each.name for each in actions):
+        text = f"{name} does not offer {wanted!r:.80} now. Its state is: {state}."
+        raise HTTPException(409, text, HEADERS)
 
 
 def _changes(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> dict[str, orjson.Fragment]:

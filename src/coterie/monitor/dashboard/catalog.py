@@ -7,7 +7,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -16,8 +16,17 @@ from typing import Any, Protocol
 import orjson
 
 from coterie.errors import CoterieError
+from coterie.machine.console.shell_commands import shell_words
+from coterie.monitor.dashboard.actions import (
+    Action,
+    Job,
+    Work,
+    job_actions,
+    run_actions,
+    work_of_run,
+)
 from coterie.monitor.dashboard.index import IndexedLog
-from coterie.monitor.dashboard.view import run_state, sections
+from coterie.monitor.dashboard.view import failure, run_state, sections
 from coterie.monitor.run_table.facts import RunFacts
 from coterie.monitor.run_table.table import RunTable
 from coterie.monitor.settings import Settings, compared, differing, read_settings, setting_text
@@ -37,9 +46,6 @@ class Pool(Protocol):
 
     def change(self, job_id: int, action: str) -> None:
         """Stop, resume or cancel a job, or give it the priority that `action` names."""
-
-    def cancel(self, run_folder: Path) -> bool:
-        """Cancel the job that has this run, and return whether there is one."""
 
 
 class WatchedRun:
@@ -66,21 +72,59 @@ class WatchedRun:
         except OSError as error:
             has_more, self.error = False, f"The event log cannot be read: {error.strerror}."
         self.state = "reading" if has_more else run_state(self.log.digest, is_in_use)
-        return not has_more
-
-    def sections(self) -> dict[str, bytes]:
-        """Return the JSON of each section of the page."""
-        if self._revision != self.log.revision:
-            parts = sections(self.log.digest)
-            self._sections = {name: orjson.dumps(part) for name, part in parts.items()}
-            self._revision = self.log.revision
         if self._start != (start := self.log.digest.latest.get("run")):  # A resume may change them.
             self._start = start
             self.settings = _read_settings(self.log.folder)
             texts = [(printable(k), setting_text(k, v)) for k, v in self.settings.items()]
             self._settings_json = orjson.dumps(texts)
-        status = {"state": self.state, "read": self.log.fraction_read, "error": self.error}
-        return {"status": orjson.dumps(status), "settings": self._settings_json, **self._sections}
+        return not has_more
+
+    def sections(self, name: str, job: Job | None = None) -> dict[str, bytes]:
+        """Return the JSON of each section of the page. `job` is the run's newest one in a queue."""
+        if self._revision != self.log.revision:
+            parts = sections(self.log.digest)
+            self._sections = {key: orjson.dumps(part) for key, part in parts.items()}
+            self._revision = self.log.revision
+        status = orjson.dumps(self._status(name, job))
+        return {"status": status, "settings": self._settings_json, **self._sections}
+
+    def actions(self, name: str, job: Job | None) -> list[Action]:
+        """Return what the user can do with the run now."""
+        start = self.log.digest.latest.get("run", {})
+        work = self._work() if self.state == "running" else None
+        return run_actions(name, start, work, job if _is_active(job) else None)
+
+    def _work(self) -> Work:
+        latest = self.log.digest.latest
+        has_job = os.path.exists(self.log.folder / "job.yaml")
+        is_script = "script.path" in self.settings
+        return work_of_run(latest.get("run", {}), latest.get("progress", {}), has_job, is_script)
+
+    def _status(self, name: str, job: Job | None) -> dict[str, Any]:
+        digest = self.log.digest
+        state = job["state"] if job and _is_active(job) and self.state != "reading" else self.state
+        work = self._work()
+        has_checkpoint = work is Work.TRAINING and digest.latest.get("stopped", {}).get("resumable")
+        can_resume = state in ("interrupted", "failed") and has_checkpoint and job is None
+        return {
+            "state": state,
+            "read": self.log.fraction_read,
+            "error": self.error,
+            "actions": self.actions(name, job),
+            "argument": _command_argument(self.log.folder),
+            "can_resume": bool(can_resume),
+            "failure": state == "failed" and failure(digest) | {"advice": job and job["advice"]},
+        }
+
+
+def _is_active(job: Job | None) -> bool:
+    return job is not None and not job["ended_s"]
+
+
+def _command_argument(folder: Path) -> str:
+    """Return the word by which a command in the dashboard's working folder finds a run."""
+    is_in_default_place = folder.resolve().parent == Path("runs").resolve()
+    return printable(shell_words(folder.name if is_in_default_place else folder))
 
 
 def _read_settings(folder: Path) -> Settings:
@@ -98,6 +142,12 @@ def differences(runs: Sequence[WatchedRun]) -> list[list[str]]:
         [printable(key), *(setting_text(key, each.get(key)) for each in values)]
         for key in differing([run.settings for run in runs])
     ]
+
+
+def jobs_by_run(queue: Mapping[str, Any] | None) -> dict[str, Job]:
+    """Return the job of each run in the pool's section: its active one, or else its newest."""
+    jobs = sorted(queue["jobs"] if queue else (), key=_is_active)
+    return {job["run"]: job for job in jobs if job["run"]}
 
 
 class RunCatalog:
@@ -140,7 +190,11 @@ class RunCatalog:
             return None
         names = {folder.resolve(): name for name, folder in self.folders().items()}
         jobs = [j | {"run": names.get(Path(j["folder"]).resolve())} for j in described["jobs"]]
-        return described | {"jobs": jobs}
+        return described | {"jobs": [job | {"actions": job_actions(job)} for job in jobs]}
+
+    def forget_queue(self) -> None:
+        """Read the queue again when it is next needed."""
+        self._described_s = -math.inf
 
     def _describe_pool(self) -> dict[str, Any] | None:
         if self.pool is not None and time.monotonic() > self._described_s + POOL_READ_S:
@@ -167,8 +221,11 @@ class RunCatalog:
                 with suppress(OSError):  # The run has just been deleted.
                     runs[name] = self._current_facts(folder)
             self._facts = {folders[name]: facts for name, facts in runs.items()}
-            table = RunTable(runs)
-            return {"rows": table.cells(), "note": table.note}
+            jobs = jobs_by_run(self.queue())
+            states = {name: job["state"] for name, job in jobs.items() if _is_active(job)}
+            table = RunTable({name: each.in_state(states.get(name)) for name, each in runs.items()})
+            numbers = {row.name: row.numbers() for row in table.rows}
+            return {"rows": table.cells(), "numbers": numbers, "note": table.note}
 
     def _current_facts(self, folder: Path) -> RunFacts:
         facts = self._facts.get(folder)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
@@ -34,10 +34,12 @@ MAX_NOTES = 200
 MAX_NOTE_LETTERS = 1000
 SERVING_REPORT_S = 2.0
 IGNORED_KINDS = frozenset({"block", "books", "committed", "link", "pace"})  # too many or too long
-LATEST_KINDS = ("run", "layout", "progress", "checkpoint", "serving", "waiting", "stopped")
+LATEST_KINDS = ("run", "layout", "progress", "checkpoint", "serving", "waiting", "error", "stopped")
+MAX_OUTPUT_LINES = 60
 TOTALS = {  # The fields that are summed and the names of their sums, by event kind.
     "scores": {"seconds": "evaluation_s"},
     "checkpoint": {"pause_s": "checkpoint_s"},
+    "compared": {"seconds": "comparison_s"},
     "serving": {"answered": "answered", "refused": "refused"},
 }
 
@@ -71,6 +73,7 @@ class DecisionRecord:
 
     number: float | None  # Outcomes refer to this number. A resumed run repeats numbers.
     elapsed_s: float
+    duration_s: float
     round: float
     cause: str
     plan: str
@@ -81,7 +84,9 @@ class DecisionRecord:
     achieved_per_s: float | None = None
 
     @classmethod
-    def of(cls, event: Event, at: Position, before_per_s: float | None) -> DecisionRecord:
+    def of(
+        cls, event: Event, at: Position, duration_s: float, before_per_s: float | None
+    ) -> DecisionRecord:
         """Build the record of a plan for one model, or of a placement of separate tasks."""
         chosen = mapping_of(event, "chosen")
         others = sorted(
@@ -91,6 +96,7 @@ class DecisionRecord:
         return cls(
             number_of(event, "number"),
             at.elapsed_s,
+            duration_s,
             at.round,
             with_strategy_names(text_of(event, "cause")),
             describe_plan(text_of(chosen, "strategy"), numbers_of(chosen, "shares")),
@@ -108,7 +114,7 @@ class DecisionRecord:
     def gain(self, per_s: float | None) -> float | None:
         """Return the relative gain of a speed over the previous plan's speed.
 
-        >>> DecisionRecord.of({}, Position(), before_per_s=80.0).gain(100.0)
+        >>> DecisionRecord.of({}, Position(), 0.0, before_per_s=80.0).gain(100.0)
         0.25
         """
         return per_s / self.before_per_s - 1 if per_s and self.before_per_s else None
@@ -171,6 +177,7 @@ class Note:
 
     step: int
     elapsed_s: float
+    duration_s: float
     label: str
     text: str
 
@@ -186,6 +193,9 @@ class Digest:
     """
 
     position: Position = field(default_factory=Position)
+    duration_s: float = 0.0  # of its commands, with their starts, as `coterie runs` counts it
+    counted_until_s: float | None = None  # the time of the last event, while a command runs
+    output: list[str] = field(default_factory=list)  # the last lines that its script has printed
     latest: dict[str, dict[str, Any]] = field(default_factory=dict)  # events, by kind
     best: dict[str, dict[str, Any]] = field(default_factory=dict)  # `best` events, by task
     totals: dict[str, float] = field(default_factory=dict)
@@ -208,7 +218,7 @@ class Digest:
             if kind == "agent" and event.get("reason") == LeaveRequest.REASON:
                 event = {**event, "state": "left"}  # It has left in order, as for a pause.
             self._begin_again(kind, event)
-            self._advance(event)
+            self._advance(kind, event)
             self._add_figures(kind, event)
             self._add_change(kind, event)
             self._add_note(kind, event)
@@ -240,19 +250,27 @@ class Digest:
         """Retire a resumed run's earlier agents. A server's replicas precede its `run` event."""
         is_resumed = kind in ("run", "agent", "coordinator") and "stopped" in self.latest
         if is_resumed or (kind == "run" and "url" not in event):
-            self.latest.pop("stopped", None)
-            self.latest.pop("waiting", None)
+            for earlier in ("stopped", "waiting", "error"):
+                self.latest.pop(earlier, None)
+            self.output.clear()
             for agent in self.agents.values():
                 agent.change_state("ended", "", self.position.elapsed_s)
 
-    def _advance(self, event: Event) -> None:
-        before = self.position
-        at = self.position.after(event)
-        self.position = at
-        self.timeline.extend_to(at.elapsed_s)
-        if before.time_s is None and at.time_s is not None and "run" in self.latest:
-            began_s = at.time_s - (at.elapsed_s - before.elapsed_s)
-            self.count("start_s", max(0.0, began_s - self.latest["run"]["time_s"]))
+    def _advance(self, kind: str, event: Event) -> None:
+        self.position = self.position.after(event)
+        self.timeline.extend_to(self.position.elapsed_s)
+        time_s = number_of(event, "time_s") or 0.0
+        if kind == "run":
+            self.duration_s += number_of(event, "prepared_s") or 0.0
+            self.counted_until_s = time_s
+        elif self.counted_until_s is not None:
+            self.duration_s += max(0.0, time_s - self.counted_until_s)
+            self.counted_until_s = max(time_s, self.counted_until_s)
+        elif kind == "compared":  # This follows the end of the run.
+            self.duration_s += number_of(event, "seconds") or 0.0
+        if kind == "stopped":  # A pool may log a failure much later.
+            self.position = replace(self.position, time_s=None)
+            self.counted_until_s = None
 
     def _add_figures(self, kind: str, event: Event) -> None:
         if kind == "serving":
@@ -305,7 +323,7 @@ class Digest:
     def _add_decision(self, event: Event) -> None:
         achieved_per_s = self.decisions[-1].achieved_per_s if self.decisions else None
         before_per_s = achieved_per_s or self.plan_per_s
-        record = DecisionRecord.of(event, self.position, before_per_s)
+        record = DecisionRecord.of(event, self.position, self.duration_s, before_per_s)
         _append(self.decisions, record, MAX_DECISIONS)
         self.count("decisions")
         if shares := numbers_of(mapping_of(event, "chosen"), "shares"):
@@ -318,7 +336,11 @@ class Digest:
         if (line := describe_event(event)) is None:
             return
         at = self.position
-        note = Note(at.step, at.elapsed_s, line.label, line.text[:MAX_NOTE_LETTERS])
+        note = Note(
+            at.step, at.elapsed_s, self.duration_s, line.label, line.text[:MAX_NOTE_LETTERS]
+        )
+        if kind == "said":
+            _append(self.output, note.text, MAX_OUTPUT_LINES)
         _append(self.notes, note, MAX_NOTES)
         if line.label in ABSENT_STATES - {"left"} or kind in ("error", "coordinator"):
             _append(self.failures, note, MAX_NOTES)

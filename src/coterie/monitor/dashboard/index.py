@@ -24,7 +24,7 @@ from coterie.monitor.dashboard.digest import IGNORED_KINDS, Digest
 from coterie.runs.folder.find_run import EVENTS_FILE
 
 INDEX_FILE = "events.index"
-VERSION = f"{__version__}/3"  # Increment this when the same events give a different digest.
+VERSION = f"{__version__}/4"  # Increment this when the same events give a different digest.
 PIECE_BYTES = 1 << 20  # Reading a piece blocks requests for some tens of milliseconds.
 SAVE_AFTER_BYTES = 1 << 22  # Anything less is quick to read again.
 FINGERPRINT_BYTES = 1024

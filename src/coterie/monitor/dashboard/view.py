@@ -9,6 +9,7 @@ from typing import Any
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.monitor.dashboard.agents import AgentRecord, agent_rows
 from coterie.monitor.dashboard.digest import Digest, Series
+from coterie.monitor.error_lines import printable_lines
 from coterie.monitor.run_view import contribution_bytes
 from coterie.runs.limits import BUDGET_KEYS
 from coterie.runs.log.event_text import (
@@ -19,9 +20,11 @@ from coterie.runs.log.event_text import (
     metrics_of,
     number_of,
     numbers_of,
+    printable,
     text_of,
 )
 from coterie.runs.log.shown_metrics import shown_metrics, shown_name, shown_value
+from coterie.tracebacks import split_traceback
 
 STATES = ("running", "done", "interrupted", "failed", "cut short")
 ABSENT = -1  # Marks an interval of an agent's history in which it was absent.
@@ -76,13 +79,24 @@ def summary(digest: Digest) -> dict[str, Any]:
         "plan": next((each.plan for each in digest.decisions[-1:]), ""),
         "step": number_of(progress, "steps") or digest.position.step,
         "elapsed_s": digest.position.elapsed_s,
+        "duration_s": max(digest.duration_s, digest.position.elapsed_s),
         "metrics": json_numbers(metrics_of(progress))
         | {name[5:]: each.last for name, each in digest.curves.items() if name[:5] == "eval/"},
         "saved_step": number_of(digest.latest.get("checkpoint", {}), "step"),
         "end_reason": hide_secrets(describe_stop(digest.latest.get("stopped", {}))),
-        "can_save": not (run.get("url") or run.get("simulated")),
         "waiting": "" if waiting.get("over") else text_of(waiting, "text"),
         "totals": digest.totals,
+    }
+
+
+def failure(digest: Digest) -> dict[str, str]:
+    """Return the error of a failed run, with its traceback or else its script's last output."""
+    error = digest.latest.get("error") or {"text": digest.latest.get("stopped", {}).get("reason")}
+    message, traceback = split_traceback(str(error.get("text") or ""))
+    details = str(error.get("traceback") or traceback or "\n".join(digest.output))
+    return {
+        "message": printable(hide_secrets(message)),
+        "details": printable_lines(hide_secrets(details)),
     }
 
 
@@ -181,8 +195,10 @@ def _time(digest: Digest) -> dict[str, Any]:
         "recovery": max(digest.pauses_s.values(), default=0.0),  # agents pause together
     }
     training_s = max(0.0, digest.position.elapsed_s - sum(breaks_s.values()))
+    breaks_s["comparison"] = digest.totals.get("comparison_s", 0.0)  # It follows the training.
+    start_s = max(0.0, digest.duration_s - digest.position.elapsed_s - breaks_s["comparison"])
     return {
-        "run": {"start": digest.totals.get("start_s", 0.0), "training": training_s, **breaks_s},
+        "run": {"start": start_s, "training": training_s, **breaks_s},
         "agents": digest.timeline.seconds(),
         "message_bytes": contribution_bytes(_strategy(digest), digest.latest.get("layout", {})),
     }

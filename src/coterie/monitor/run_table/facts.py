@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coterie.errors import CoterieError
@@ -53,6 +53,10 @@ class RunFacts:
             best,
             held_out,
         )
+
+    def in_state(self, state: str | None) -> RunFacts:
+        """Return the facts with the state of the run's job in the queue, if it has one."""
+        return replace(self, overview=replace(self.overview, state=state)) if state else self
 
     @property
     def purpose(self) -> tuple[object, ...]:

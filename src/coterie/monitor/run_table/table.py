@@ -87,6 +87,16 @@ class Row:
         }
         return {heading: printable(text) for heading, text in texts.items()}
 
+    def numbers(self) -> dict[str, float | None]:
+        """Return the values by which columns are sorted, where their texts would mislead."""
+        overview = self.facts.overview
+        return {
+            "Best score": next(iter(shown_metrics(overview.scores).values()), None),
+            "Duration": self.facts.history.duration_s,
+            "Size": overview.num_bytes,
+            "Updated": overview.changed_s,
+        }
+
     def _settings_text(self) -> str:
         names = short_names(self.keys)
         earlier = self.facts.earlier_values

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from coterie.cluster.transport.control.messages import OUT_OF_MEMORY, CodeRaised
 from coterie.config.job import Job
 
@@ -13,6 +15,8 @@ def failure_text(job: Job, agents: str, raised: CodeRaised) -> str:
         advice = own_advice or _batch_advice(job, raised.fitting_fraction)
         return f"Memory ran out on {agents}. {advice}"
     remedy = raised.remedy.rstrip(".") or "Fix the error, then resume the run"
+    if job.agents.in_pool:  # A resumed job would run its frozen code again.
+        remedy = re.sub(r"then resume( the run)?$", "then submit the job again", remedy)
     return f"{agents}: {raised.reason.rstrip('.')}. {remedy[0].upper()}{remedy[1:]}."
 
 

@@ -27,6 +27,7 @@ from coterie.runs.tracker_processes import TrackerProcesses
 from coterie.scripts.user_loop.steps.multi_optimizer import optimizers_of
 from coterie.scripts.user_loop.steps.script_calls import SeenLoss, follow_script
 from coterie.scripts.user_loop.wrappers import PreparedObjects
+from coterie.tracebacks import describe_error
 from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.serialization import tensor_parts
 
@@ -89,7 +90,7 @@ class SingleScores:
             elif error is earlier_error:
                 run.finish("the script ended")
             elif isinstance(error, Exception):
-                run.fail(f"The script raised {quoted(error)}")
+                run.fail(f"The script raised {quoted(error)}", describe_error(error))
             else:
                 run.finish(INTERRUPTED)
 

@@ -148,7 +148,7 @@ class _Coordinator:
                 "time. Use shorter samples, add an agent, or lower its --memory to give it less."
             )
         self._loop.save_snapshot()
-        end = self._run.fail(text)
+        end = self._run.fail(text, traceback)
         if not self._loop.has_begun:
             raise RunRefused(text) from None
         return RunEnd(

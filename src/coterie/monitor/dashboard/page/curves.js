@@ -45,12 +45,15 @@ export function chartsOf(runs, isServing) {
       .map(([key, curve]) => ({ run, curve, ...placeOf(key.slice("curve:".length), run) }))
       .filter((line) => line.title && !(line.isReference && runs.length > 1)));
   const labelOf = (line) => [runs.length > 1 && line.run.name, line.label].filter(Boolean).join(" · ");
-  const labels = [...new Set(lines.filter((line) => !line.isReference).map(labelOf))];
+  // A compared run has one colour, unless it has several lines in a chart.
+  const isAlone = (line) => runs.length > 1 && !lines.some((each) => each !== line && each.run === line.run && each.title === line.title);
+  const labels = [...new Set([...(runs.length > 1 ? runs.map((run) => run.name) : []), ...lines.filter((line) => !line.isReference && !isAlone(line)).map(labelOf)])];
+  const colourIndex = (line) => labels.indexOf(isAlone(line) ? line.run.name : labelOf(line));
   const charts = new Map();
   for (const line of lines.sort((a, b) => a.rank - b.rank)) {
     const { title, goal, fromZero, format = number, curve, isReference } = line;
     if (!charts.has(title)) charts.set(title, { title, goal, fromZero, format, lines: [] });
-    const colour = isReference ? "--idle" : seriesColour(labels.indexOf(labelOf(line)));
+    const colour = isReference ? "--idle" : seriesColour(colourIndex(line));
     charts.get(title).lines.push({ curve, colour, isReference, label: labelOf(line) });
   }
   return [...charts.values()];

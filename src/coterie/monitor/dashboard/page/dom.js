@@ -52,24 +52,34 @@ function copy(source, target) {
 export const scrolling = (label, ...children) =>
   html("div", { class: "scroll", tabindex: 0, role: "group", "aria-label": label }, children);
 
-/** Build a table from columns of [heading, class, cell function]. Empty columns are left out. */
-export function table(label, rows, columns, kind) {
+/**
+ * Build a table from columns of [heading, class, cell function]. Empty columns are left out.
+ * With `keyOf`, a row keeps its elements when it moves. `head` builds the cell of a heading.
+ */
+export function table(label, rows, columns, kind, { keyOf, head = plainHead } = {}) {
   const shown = columns
     .map(([heading, style, cell]) => ({ heading, style, cells: rows.map((row) => cell(row) || BLANK) }))
     .filter(({ cells }) => cells.some((cell) => cell !== BLANK));
-  const line = (_, index) =>
-    html("tr", {}, shown.map(({ heading, style, cells }) =>
+  const line = (row, index) =>
+    html("tr", { "data-key": keyOf?.(row) }, shown.map(({ heading, style, cells }) =>
       style === "name"
         ? html("th", { scope: "row" }, cells[index])
-        : html("td", { class: style, "data-label": heading }, cells[index])));
-  const headings = shown.map(({ heading, style }) => html("th", { scope: "col", class: style }, heading));
+        : html("td", { class: style, "data-label": heading, "data-blank": cells[index] === BLANK || null }, cells[index])));
+  const headings = shown.map(({ heading, style }) => head(heading, style));
   return rows.length > 0 && scrolling(label,
     html("table", { class: kind }, html("thead", {}, html("tr", {}, headings)), html("tbody", {}, rows.map(line))));
 }
 
+export const plainHead = (heading, style) => html("th", { scope: "col", class: style }, heading);
+
+const PASSING_STATES = ["running", "stopping", "cancelling", "queued", "reading", "training", "straggler"];
+
+/** Return a state, or "offline" if it may have changed since the connection was lost. */
+export const shownState = (state, isConnected) => (!isConnected && PASSING_STATES.includes(state) ? "offline" : state);
+
 const TONES = {
   good: ["running", "done", "training", "healed", "rejoined", "returned"],
-  warn: ["straggler", "suspected", "set aside", "interrupted", "cut short", "offline", "warning", "fault", "rejected"],
+  warn: ["straggler", "suspected", "set aside", "interrupted", "cut short", "stopping", "cancelling", "offline", "warning", "fault", "rejected"],
   bad: ["lost", "refused", "failed", "error"],
 };
 
@@ -86,6 +96,14 @@ export const bar = (fraction, mark) =>
 export const small = (...children) => html("small", {}, children);
 export const legend = (...entries) => html("p", { class: "legend" }, entries);
 export const hint = (text) => html("span", { class: "hint" }, text);
-export const seriesColour = (index) => `--c${index % 8}`;
 export const swatch = (colour, text, value) =>
   html("span", {}, html("i", { style: `background: var(${colour})` }), text, value && [" ", html("b", {}, value)]);
+
+const NUM_STYLED_COLOURS = 8; // that style.css defines
+const GOLDEN_ANGLE = 137.5; // in degrees, so that no hue comes close to an earlier one
+
+/** Return the name of the variable that holds the colour of a series. No two series share one. */
+export function seriesColour(index) {
+  if (index >= NUM_STYLED_COLOURS) document.documentElement.style.setProperty(`--c${index}`, `oklch(0.65 0.15 ${(index * GOLDEN_ANGLE) % 360})`);
+  return `--c${index}`;
+}

@@ -1,54 +1,65 @@
 // Builds the section of a pool: its jobs with their reasons, and which job had which device when.
 
-import { bar, html, legend, pill, seriesColour, small, table } from "./dom.js";
+import { actionButton } from "./controls.js";
+import { bar, html, legend, pill, seriesColour, shownState, small, table } from "./dom.js";
 import { byName, duration, percent } from "./format.js";
 
-const ORDER = ["running", "queued", "stopped"];
-const PRIORITIES = ["low", "normal", "high"];
-const place = (job) => (job.ended_s ? ORDER.length : ORDER.indexOf(job.state));
+const NUM_ACTIVE_SHOWN = 12; // until the user asks for all jobs
+const NUM_ENDED_SHOWN = 3;
+const NUM_COLOURS = 8;
+const ARROWS = { "Raise priority": "↑", "Lower priority": "↓" };
+const wasActive = new Map(); // by the ID of each job, when this page first saw it
 const clock = (time_s) => new Date(1000 * time_s).toLocaleString([], { weekday: "short", hour: "numeric", minute: "2-digit", second: "2-digit" });
 
-export function queue(pool) {
+export function queue(pool, showsAll, isConnected) {
   if (pool.error) return html("p", { class: "bad" }, pool.error);
   return [
     !pool.is_running && html("p", { class: "warn" }, "No pool is running, so no job starts or moves. Start one with ", html("code", {}, "coterie pool")),
     pool.warnings.map((text) => html("p", { class: "bad" }, text)),
-    jobs(pool) || html("p", { class: "muted" }, "The queue is empty. Add a job with ", html("code", {}, "coterie submit")),
-    devices(pool),
+    jobs(pool, showsAll, isConnected) || html("p", { class: "muted" }, "The queue is empty. Add a job with ", html("code", {}, "coterie submit")),
+    devices(pool, isConnected),
   ];
 }
 
-function actions({ id, name, state, priority, ended_s }) {
-  const button = (action, text) =>
-    html("button", { "data-job": id, "data-action": action, "aria-label": `${text}: ${name}` }, text);
-  const level = PRIORITIES.indexOf(priority);
-  const buttons = [
-    ["stopped", "failed", "cancelled"].includes(state) ? button("resume", "Resume") : !ended_s && button("stop", "Stop"),
-    !ended_s && button("cancel", "Cancel"),
-    !ended_s && level < 2 && button(PRIORITIES[level + 1], "Raise priority"),
-    !ended_s && level > 0 && button(PRIORITIES[level - 1], "Lower priority"),
-  ];
-  return buttons.some(Boolean) && html("span", { class: "job-actions" }, buttons);
+/** Return the active jobs and those that have ended. A job keeps its row when its state changes, so that no button moves under the pointer. */
+function inStableOrder(all) {
+  for (const job of all) if (!wasActive.has(job.id)) wasActive.set(job.id, !job.ended_s);
+  const [active, ended] = [true, false].map((value) => all.filter((job) => wasActive.get(job.id) === value));
+  return [active.sort((a, b) => a.id - b.id), ended.sort((a, b) => b.id - a.id)];
 }
 
-function jobs(pool) {
-  const rows = pool.jobs.toSorted((a, b) => place(a) - place(b) || b.ended_s - a.ended_s);
+function jobs({ jobs: all }, showsAll, isConnected) {
+  const [active, ended] = inStableOrder(all);
+  const rows = [
+    ...active.filter((job, index) => showsAll || index < NUM_ACTIVE_SHOWN || job.state === "running"),
+    ...ended.filter((job, index) => showsAll || index < NUM_ENDED_SHOWN || !job.ended_s),
+  ];
+  const offered = (job) => (isConnected ? job.actions : []);
+  const arrow = (job, [label, text]) => {
+    const action = offered(job).find((each) => each.label === label);
+    return action ? actionButton(action, text) : html("span", { "data-key": `no ${label}` });
+  };
+  const priority = (job) => html("span", { class: "priority" }, Object.entries(ARROWS).map((each) => arrow(job, each)), !job.ended_s && job.priority);
+  const buttons = (job) => html("span", { class: "job-actions" }, offered(job).filter((each) => !(each.label in ARROWS)).map((each) => actionButton(each)));
   const progress = ({ fraction, eta_s }) =>
     html("span", { class: "with-bar" }, html("span", {}, percent(fraction), eta_s > 0 && small(` ${duration(Math.ceil(eta_s))} left`)), bar(fraction));
-  return table("Jobs", rows, [
-    ["Job", "name", ({ name, run }) => (run ? html("button", { "data-show": run, class: "link", title: run }, name) : name)],
-    ["State", null, (job) => pill(job.state)],
-    ["Project", "text", ({ project }) => html("span", { title: project }, project.split(/[/\\]/).at(-1))],
-    ["ID", "number muted", (job) => `${job.id}`],
-    ["Priority", "number", (job) => job.priority],
-    ["Progress", "share", (job) => job.fraction != null && progress(job)],
-    ["Devices", "text", (job) => job.devices.join(", ")],
-    ["Reason", "text", (job) => [job.url, job.reason].filter(Boolean).join(" ")],
-    ["Actions", "text", actions],
-  ], "cards");
+  const hasProjects = new Set(all.map((job) => job.project)).size > 1;
+  return rows.length > 0 && [
+    table("Jobs", rows, [
+      ["Job", "name", ({ id, name, run }) => [run ? html("button", { "data-show": run, class: "link", title: run }, name) : name, small(` #${id}`)]],
+      ["State", "state", (job) => pill(shownState(job.state, isConnected))],
+      ["Project", "short", ({ project }) => hasProjects && html("span", { title: project }, project.split(/[/\\]/).at(-1))],
+      ["Progress", "share", (job) => job.fraction != null && progress(job)],
+      ["Devices", "short", (job) => job.devices.join(", ")],
+      ["Reason", "text", (job) => [job.url, job.reason].filter(Boolean).join(" ")],
+      ["Priority", "levels", priority],
+      ["Actions", "buttons", buttons],
+    ], "cards jobs", { keyOf: (job) => job.id }),
+    rows.length < all.length && html("button", { "data-all-jobs": true, class: "link" }, `Show all ${all.length} jobs`),
+  ];
 }
 
-function devices({ devices: all, turns, is_running }) {
+function devices({ devices: all, turns, is_running }, isConnected) {
   const known = new Map(all.map((device) => [device.name, device]));
   const names = [...new Set([...known.keys(), ...turns.map((turn) => turn.device)])].sort(byName);
   const start_s = Math.min(...turns.map((turn) => turn.from_s));
@@ -56,7 +67,7 @@ function devices({ devices: all, turns, is_running }) {
   const share = (seconds) => `${(100 * seconds) / (end_s - start_s)}%`;
   const block = ({ job, name, from_s, to_s }) =>
     html("i", {
-      style: `left: ${share(from_s - start_s)}; width: ${share(to_s - from_s)}; --job: var(${seriesColour(job)})`,
+      style: `left: ${share(from_s - start_s)}; width: ${share(to_s - from_s)}; --job: var(${seriesColour(job % NUM_COLOURS)})`,
       title: `${name}, from ${clock(from_s)} for ${duration(to_s - from_s)}`,
     }, name);
   const work = (device) =>
@@ -64,7 +75,7 @@ function devices({ devices: all, turns, is_running }) {
   return [
     table("Devices", names, [
       ["Device", "name", (name) => name],
-      ["Now", null, (name) => is_running && work(known.get(name))],
+      ["Now", null, (name) => is_running && isConnected && work(known.get(name))],
       ["Jobs over time", "wide", (name) => turns.length > 0 && html("span", { class: "turns" }, turns.filter((turn) => turn.device === name).map(block))],
     ], "cards"),
     turns.length > 0 && legend(html("span", { class: "span" }, `${clock(start_s)} to ${clock(end_s)}`)),

@@ -1,6 +1,6 @@
 // Builds the content of each section. A function returns false if the run has nothing to show.
 
-import { bar, hint, html, legend, pill, scrolling, small, swatch, table } from "./dom.js";
+import { bar, hint, html, legend, pill, plainHead, scrolling, shownState, small, swatch, table } from "./dom.js";
 import { byName, bytes, counted, duration, finePercent, gain, number, percent, sentence } from "./format.js";
 
 const MANY_AGENTS = 12;
@@ -10,7 +10,7 @@ const RUN_COLUMN_STYLES = {
   Size: "number muted optional", Updated: "number muted optional",
 };
 const ACTIVITY_COLOURS = {
-  start: "--idle", training: "--c0", evaluation: "--c3", checkpoints: "--c5", recovery: "--bad",
+  start: "--idle", training: "--c0", evaluation: "--c3", checkpoints: "--c5", comparison: "--c4", recovery: "--bad",
   computing: "--c0", synchronising: "--c1", waiting: "--waiting",
 };
 
@@ -20,34 +20,34 @@ const isRunning = (run) => run.status.state === "running";
 const tile = (name, value, note) =>
   html("div", { class: "card" }, html("dt", {}, name), html("dd", {}, html("b", {}, value), small(note)));
 
-export const summary = (run) => html("dl", { class: "tiles" }, run.summary.url ? servingTiles(run) : trainingTiles(run));
+export const summary = (run, isConnected) => html("dl", { class: "tiles" }, run.summary.url ? servingTiles(run) : trainingTiles(run, isConnected));
 
 const words = (name) => name.replaceAll("_", " ");
 const score = (value) => (value == null ? "NaN" : number(value)); // JSON has null for NaN
 
-function trainingTiles(run) {
-  const { fraction, step, epochs, loss, metrics, per_s, eta_s, elapsed_s, saved_step, end_reason, until } = run.summary;
+function trainingTiles(run, isConnected) {
+  const { fraction, step, epochs, loss, metrics, per_s, eta_s, duration_s, saved_step, end_reason, until } = run.summary;
   const { may_end_sooner, learning_rate, best: { "": best } } = run.summary; // separate tasks have theirs in a table
   const metric = best?.metric ?? Object.keys(metrics).find((name) => !name.endsWith("test_loss"));
   const hasSaved = saved_step != null && !run.knowledge.pupils.length; // with separate tasks it is the sum of their steps
   const speed = per_s ?? run["curve:system/samples_per_s"]?.last;
   const reward = run["curve:train/reward"]?.last;
   const done = run.status.state === "done" ? 1 : fraction;
-  const left = isRunning(run) ? eta_s > 0 && `${may_end_sooner ? "at most " : ""}${duration(Math.ceil(eta_s))} left` : run.status.state === "done" && end_reason;
+  const left = isRunning(run) ? isConnected && eta_s > 0 && `${may_end_sooner ? "at most " : ""}${duration(Math.ceil(eta_s))} left` : run.status.state === "done" && end_reason;
   return [
     tile("Progress", [percent(done), bar(done ?? 0)], [epochs > 0 && `${counted(epochs, "epoch")}, `, `step ${number(step)}`]),
     reward != null ? tile("Training reward", number(reward), "mean of the latest step") : tile("Training loss", number(loss), learning_rate == null ? "mean of the latest steps" : `learning rate ${number(learning_rate)}`),
     metric in metrics && tile(sentence(words(metric)), score(metrics[metric]),
       until[metric] == null ? "latest evaluation" : `target ${number(until[metric])}`),
     best && tile(`Best ${words(best.metric)}`, number(best.value), best.step != null && `at step ${number(best.step)}`),
-    tile("Training time", duration(elapsed_s), [left, hasSaved && isRunning(run) && html("p", {}, `saved at step ${number(saved_step)}`)]),
+    tile("Duration", duration(duration_s), [left, hasSaved && isRunning(run) && html("p", {}, `saved at step ${number(saved_step)}`)]),
     speed != null && tile("Speed", number(speed), "samples per second"),
     agentsTile(run.agents.filter((agent) => agent.state !== "ended")),
   ];
 }
 
 /** Show the table of `coterie runs`, whose cells arrive as text by their headings. */
-export function runs({ rows, note }, shown) {
+export function runs({ rows, numbers, note }, shown, order, isConnected) {
   const action = ({ Run: name }) => {
     if (name === shown[0]) return small("shown");
     const [key, label] = shown.includes(name) ? ["data-remove", "Remove"] : ["data-compare", "Compare"];
@@ -55,15 +55,26 @@ export function runs({ rows, note }, shown) {
   };
   if (rows.length < 2) return false;
   const headings = Object.keys(rows[0]).filter((heading) => heading !== "Run" && heading !== "State");
+  const head = (heading, style) =>
+    heading === "Comparison" ? plainHead(heading, style) : html("th",
+      { scope: "col", class: style, "aria-sort": order?.heading === heading ? (order.sign > 0 ? "ascending" : "descending") : null },
+      html("button", { "data-sort": heading, class: "link" }, heading));
   return [
-    table("Runs", rows, [
+    table("Runs", order ? sortedRuns(rows, numbers, order) : rows, [
       ["Run", "name", ({ Run: name }) => html("button", { "data-show": name, class: "link" }, name)],
-      ["State", null, (row) => pill(row.State)],
+      ["State", null, (row) => pill(shownState(row.State, isConnected))],
       ...headings.map((heading) => [heading, RUN_COLUMN_STYLES[heading] ?? "number", (row) => row[heading]]),
       ["Comparison", "number", action],
-    ], "cards"),
+    ], "cards", { keyOf: (row) => row.Run, head }),
     note !== "" && legend(note),
   ];
+}
+
+/** Sort by a column's numbers if it has any, and else by its texts. Empty cells come last. */
+function sortedRuns(rows, numbers, { heading, sign }) {
+  const valueOf = (row) => (heading in numbers[row.Run] ? numbers[row.Run][heading] : row[heading] || null);
+  const compare = (a, b) => (a == null || b == null ? (a == null) - (b == null) : sign * (typeof a === "number" ? a - b : byName(a, b)));
+  return rows.toSorted((a, b) => compare(valueOf(a), valueOf(b)));
 }
 
 /** List the settings of one run. For several runs, list only the settings that differ. */
@@ -117,7 +128,7 @@ export function serving(run) {
   ];
 }
 
-export function agents(run) {
+export function agents(run, isConnected) {
   if (run.summary.url) return false;
   if (!run.agents.length) return html("p", { class: "muted" }, "No agent has joined yet.");
   const isMany = run.agents.length > MANY_AGENTS;
@@ -134,13 +145,12 @@ export function agents(run) {
     run.summary.plan && html("p", { class: "plan" }, `Plan: ${run.summary.plan}.`),
     table("Agents", rows, [
       ["Agent", "name", (row) => row.name],
-      ["State", null, (row) => pill(stateOf(row), row.reason)],
+      ["State", null, (row) => pill(shownState(stateOf(row), isConnected), row.reason)],
       ["Tasks", "text", (row) => row.tasks.join(", ")],
       ["Samples/s", "number", (row) => number(row.per_s)],
       ["Batch share / ideal", "share", (row) => row.share && rows.length > 1 && share(row)],
-      ["Waiting", "number", (row) => percent(row.waiting)],
       ["Memory", "number", memory],
-      [`History, ${duration(run.summary.elapsed_s)}`, "wide", (row) => hasHistory && strip(row)],
+      [`History, ${duration(run.summary.elapsed_s)} of training`, "wide", (row) => hasHistory && strip(row)],
     ], isMany ? "cards many" : "cards"),
     hasHistory && legend(hint(""), swatch("--steady", "keeps pace"), swatch("--waiting", "others wait for it"),
       swatch("--bad", "lost"), swatch("--track", "idle")),
@@ -194,7 +204,7 @@ function decision(made, hasSpeeds, isOpen) {
   };
   return html("details", { "data-key": made.number },
     html("summary", {},
-      html("span", { class: "muted" }, duration(made.elapsed_s)),
+      html("span", { class: "muted" }, duration(made.duration_s)),
       html("span", {}, html("b", {}, made.cause), small(made.plan)),
       hasSpeeds && [speed("Predicted", made.predicted_per_s, made.predicted_gain), speed("Achieved", made.achieved_per_s, made.achieved_gain)]),
     isOpen && html("div", { class: "two" },
@@ -235,7 +245,7 @@ export function time(run) {
 
 export const events = (run) =>
   table("Events", run.notes.toReversed(), [
-    ["Time", "number muted", (note) => duration(note.elapsed_s)],
+    ["Time", "number muted", (note) => duration(note.duration_s)],
     ["Event", null, (note) => pill(note.label)],
     ["Details", "text", (note) => note.text],
   ]);
