@@ -141,6 +141,8 @@ def test_a_misspelled_column_of_pairs_is_refused(read):
     for name in ("a.csv", "a.jsonl"):
         with pytest.raises(JobError, match="rename it to text_pair"):
             read(name)
+    single = ModelInfo(TEXTS.name, TEXTS.forms, TEXTS.outputs, columns=("text",))
+    assert texts_of(read("a.csv", "a.jsonl", model=single)) == ["a", "a"]
 
 
 def test_a_text_of_megabytes_is_read_whole(read):

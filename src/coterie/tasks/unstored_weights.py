@@ -9,6 +9,7 @@ import math
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from types import ModuleType
 from typing import Any
@@ -86,20 +87,20 @@ def check_unstored(
     if not changed:
         return ""
     reads = _Reads()
-    try:
-        with reads:
-            outputs = _outputs_of(model, compute)
-        read = {name: tensor for name, tensor in changed.items() if id(tensor) in reads.ids}
+    outputs: list[Tensor] = []
+    with suppress(Exception), reads:  # The user's module may raise anything.
+        outputs = _outputs_of(model, compute)
+    read = {name: tensor for name, tensor in changed.items() if id(tensor) in reads.ids}
+    needed = [name for name, tensor in read.items() if isinstance(tensor, nn.Parameter)]
+    is_measured = False
+    if outputs and not needed:
         # Other tensors may be scratch space, or may only tell the model its device.
-        needed = [name for name, each in read.items() if _matters(each, model, compute, outputs)]
-        doubtful = [] if outputs else [*read]
-    except Exception:  # The user's module may raise anything.
-        needed = []
-        doubtful = [*changed]
-    needed += [n for n, t in changed.items() if isinstance(t, nn.Parameter) and id(t) in reads.ids]
+        with suppress(Exception):
+            needed = [name for name in read if _matters(read[name], model, compute, outputs)]
+            is_measured = True
     if needed:
-        raise CheckpointError(CHANGED.format(join_some([*dict.fromkeys(needed)], ", ")))
-    return CHANGED.format(join_some(doubtful, ", ")) if doubtful else ""
+        raise CheckpointError(CHANGED.format(join_some(needed, ", ")))
+    return "" if is_measured else CHANGED.format(join_some([*changed], ", "))
 
 
 def _outputs_of(model: nn.Module, compute: Callable[[], object]) -> list[Tensor]:

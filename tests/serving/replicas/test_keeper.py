@@ -39,6 +39,23 @@ def test_a_request_waits_until_a_replica_returns():
     assert asyncio.run(run()) == [b"done"]
 
 
+def test_the_server_repeats_the_warning_of_its_replicas_once(caplog):
+    async def send(frames):
+        return [b"", *Message({"version": "1", "warning": "It is for another task."}).frames()]
+
+    async def run():
+        keeper = ReplicaKeeper(agents := Workers(), lambda *_: None, None)
+        keeping = asyncio.create_task(keeper.keep())
+        for name in "ab":
+            agents.add(RemoteAgent(name, send, is_local=False))
+        while len(keeper.router.routing.loads) < 2:
+            await asyncio.sleep(0)
+        keeping.cancel()
+
+    asyncio.run(run())
+    assert caplog.text.count("It is for another task.") == 1
+
+
 def test_a_leaving_replica_finishes_its_requests_and_gets_no_new_ones():
     def join(name):
         async def send(frames):
