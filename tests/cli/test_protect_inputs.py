@@ -83,7 +83,7 @@ def contents():
         f"export {MODEL} --to safetensors",
         f"export {MODEL} --to torch-export --out weights.csv",
         "deploy slurm job/job.yaml --out job --force --memory 1Gi",
-        "deploy kubernetes job/config.yaml --out job --force --memory 1Gi",
+        "deploy kubernetes job/config.yaml --out job --force --memory 1Gi --code files",
         "plot old --out job.csv",
         "graph old --out runs/old/events.jsonl",
     ],

@@ -16,7 +16,7 @@ from coterie.leases import (
     merge_spans,
     split_spans,
 )
-from coterie.runs.checkpoints.checkpoint import describe_layout
+from coterie.runs.checkpoints.checkpoint import DIGEST_VERSION, describe_layout
 from coterie.runs.limits import Limits, RecentLoss, RecentSpeed
 from coterie.runs.log import events
 from coterie.runs.patience import Patience
@@ -67,6 +67,7 @@ class EpochRecord:
             "num_epochs": self.num_epochs + self.is_epoch_complete,
             "num_train": self.num_train,
             "order_digest": order_digest,
+            "digest_version": DIGEST_VERSION,
             "free": {str(epoch): spans for epoch, spans in self._remaining.items() if spans},
             **({} if self._anchor_epoch is None else {"anchor_epoch": self._anchor_epoch}),
             "loss_sum": 0.0 if self.is_epoch_complete else self._loss_sum,

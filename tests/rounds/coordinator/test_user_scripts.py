@@ -169,12 +169,13 @@ def test_only_the_owner_s_scripts_name_trackers(harness):
     [
         ({"order_digest": 0, "data": {"selection": 7}}, ""),
         ({"order_digest": 1}, "their order differ"),
+        ({"order_digest": 1, "digest_version": None}, ""),
         ({"data": {"selection": 8}}, "the subsets have different indices"),
     ],
 )
 def test_a_run_resumes_only_on_the_samples_of_its_checkpoint(harness, stored, cause):
     meta = {"round": 20, "num_steps": 20, "num_epochs": 1, "num_train": 640, "free": {}}
-    h = harness(2, resume=ResumeState({}, meta | stored), **SCRIPT_JOB)
+    h = harness(2, resume=ResumeState({}, meta | {"digest_version": 1} | stored), **SCRIPT_JOB)
     h.send_hello("a")
     h.send("a", h.task_ready().model_copy(update={"data": DataFingerprint(selection=7)}))
     assert cause in h.run.failure

@@ -9,7 +9,7 @@ from coterie.cluster.transport.control.data_fingerprint import DataFingerprint
 from coterie.cluster.transport.control.messages import TaskReady
 from coterie.machine.dependencies.libraries import library_mismatch
 from coterie.rounds.coordinator.state.run_state import Run
-from coterie.runs.checkpoints.checkpoint import CHANGED_ORDER_ERROR
+from coterie.runs.checkpoints.checkpoint import CHANGED_ORDER_ERROR, has_current_digests
 from coterie.runs.contents import differing_parts
 from coterie.runs.log.event_text import join_some
 from coterie.runs.signature import changed_tensors
@@ -68,7 +68,8 @@ def find_mismatch(run: Run, name: str, ready: TaskReady) -> str:
 
 def _changed_data(ready: TaskReady, meta: Mapping[str, Any]) -> str:
     """Return how an agent's samples differ from those of the checkpoint, or ""."""
-    if meta.get("num_train") != ready.num_train:  # The ledger's error names both numbers.
+    # For another number of samples, the ledger's error names both numbers.
+    if meta.get("num_train") != ready.num_train or not has_current_digests(meta):
         return ""
     stored = DataFingerprint.model_validate(meta["data"]) if meta.get("data") else None
     if ready.data and stored and (difference := ready.data.difference(stored)):

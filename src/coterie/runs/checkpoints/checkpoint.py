@@ -46,6 +46,8 @@ NUM_WRITERS = 8  # Files are hashed while their writes wait for the disk.
 _STEP_FOLDER = re.compile(r"step-(\d+)")
 _REPLACED_FOLDER = re.compile(r"\.step-(\d+)\.replaced")
 _TEMPORARY_ENTRY = re.compile(r"\.(step-\d+|latest)\.(partial|replaced|pruned)")
+# Raise this when the same data gets another digest, as it does with a new encoding of samples.
+DIGEST_VERSION = 1
 CHANGED_ORDER_ERROR = (
     "The samples or their order differ from those of the checkpoint, so the run would repeat, skip "
     "or hold out other samples. Resume with the same data and seed, or start a new run with --from."
@@ -181,9 +183,14 @@ def describe_layout(layout: Layout) -> dict[str, JSON]:
     return {"names": list(layout.names), "shapes": [list(shape) for shape in layout.shapes]}
 
 
+def has_current_digests(meta: Mapping[str, Any]) -> bool:
+    """Return whether a checkpoint's digests of its data can be compared with today's."""
+    return meta.get("digest_version") == DIGEST_VERSION
+
+
 def check_order(order_digest: int, meta: Mapping[str, Any]) -> None:
     """Raise CheckpointError if a run would resume on other samples than its checkpoint had."""
-    if meta.get("order_digest") not in (None, order_digest):
+    if has_current_digests(meta) and meta.get("order_digest") not in (None, order_digest):
         raise CheckpointError(CHANGED_ORDER_ERROR)
 
 

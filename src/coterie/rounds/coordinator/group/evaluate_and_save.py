@@ -40,7 +40,7 @@ from coterie.rounds.coordinator.state_cost import (
     weights_helpers,
 )
 from coterie.rounds.coordinator.waits import Steps, Wait
-from coterie.runs.checkpoints.checkpoint import describe_layout
+from coterie.runs.checkpoints.checkpoint import DIGEST_VERSION, describe_layout
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.runs.limits import NOT_EVALUATED, NOT_TRAINED
@@ -378,6 +378,7 @@ def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
         "round": after_round,
         **ledger.to_checkpoint(),
         "order_digest": next((each.order_digest for each in ready), None),
+        "digest_version": DIGEST_VERSION,
         "layout": describe_layout(layout),
         "strategy": repr(run.planning.strategy),
         "members": list(run.membership.group.members),
