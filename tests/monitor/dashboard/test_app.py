@@ -1,6 +1,8 @@
 """The dashboard's answers over HTTP."""
 
 import json
+import subprocess
+import sys
 
 import pytest
 
@@ -78,6 +80,24 @@ def test_stopping_a_jobs_run_holds_the_job_and_a_job_is_cancelled_only_once(tmp_
         assert queue.get(1).shown_state == "stopped"
         paths = ("1/cancel", "1/cancel", "2/cancel")
         assert [fetch(f"{url}api/jobs/{path}", "POST").status for path in paths] == [202, 409, 404]
+
+
+@pytest.mark.processes
+def test_stop_ends_a_script_that_runs_alone_and_takes_no_requests(tmp_path, monkeypatch):
+    monkeypatch.setattr("coterie.runs.folder.stopping.REQUEST_S", 0.0)
+    folder = append(tmp_path / "a", event("run", agents=1))
+    code = (
+        "import pathlib, sys; from coterie.runs.folder.run_lock import exclusive_use\n"
+        "with exclusive_use(pathlib.Path(sys.argv[1])): print(flush=True); sys.stdin.read()"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with (
+        subprocess.Popen([sys.executable, "-c", code, folder], **pipes) as script,
+        dashboard_of(RunCatalog([folder])) as url,
+    ):
+        script.stdout.readline()
+        assert fetch(f"{url}api/stop?run=a", "POST").status == 202
+        assert script.wait(120) != 0
 
 
 def test_a_stream_has_everything_then_changes_and_the_end_of_the_run(tmp_path):
