@@ -114,7 +114,7 @@ def test_a_job_file_ends_with_the_comparison_or_its_command(root, threads):
 
     models = json.loads(run(TASKS["dpo"], "--json"))["comparison"]["models"]
     assert models["before"]["test_loss"] == pytest.approx(math.log(2), abs=1e-5)
-    shown = run({"train": "chats.jsonl", "bits": 32, "validation": "chats.jsonl"})
+    shown = run(TASKS["sft"] | {"validation": "chats.jsonl", "evaluate_start": False})
     words = shlex.split(shown.partition("coterie evaluate ")[2].splitlines()[0])
     assert len(evaluate(*words)["models"]) == 2
 

@@ -144,7 +144,9 @@ class RecordReader[Item]:
         if isinstance(fraction, str | list):
             is_scored = unseen(samples, Samples.of(map(inputs, held_out)))
             known = {*map(tokens, train)}  # Prompts that are written differently may read alike.
-            is_scored &= [tokens(each) not in known for each in held_out]
+            # A user may name the training data itself, to see how well the model fits it.
+            if {*map(inputs, held_out)} != {*map(inputs, train)}:
+                is_scored &= [tokens(each) not in known for each in held_out]
             is_scored |= not self.spec.splits_by_content
             self.notes += note_left_out(is_scored, "prompts")
             if not (held_out := [*compress(held_out, is_scored)]):
