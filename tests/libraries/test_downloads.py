@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import logging
 import operator
 import shutil
 import socket
@@ -66,7 +67,9 @@ def test_a_file_arrives_despite_short_failures(hub, monkeypatch, faults, has_lin
 
 
 @pytest.mark.parametrize("is_abandoned", [True, False])
-def test_only_a_download_that_is_still_awaited_reports_its_retries(hub, caplog, is_abandoned):
+def test_only_an_awaited_download_reports_its_retries(hub, caplog, monkeypatch, is_abandoned):
+    monkeypatch.setattr(logging.getLogger("huggingface_hub"), "handlers", [caplog.handler])
+    monkeypatch.setattr(logging.getLogger("huggingface_hub"), "propagate", False)
     hub.faults["GET"] = ["cut"]
     has_started, may_download, has_ended = (threading.Event() for _ in range(3))
 

@@ -9,7 +9,6 @@ from contextlib import suppress
 from queue import Empty, SimpleQueue
 
 NUM_THREADS = 4
-RETRY_LOGGERS = ("huggingface_hub.file_download", "huggingface_hub.utils._http")
 
 
 def in_parallel[Item, Result](
@@ -56,5 +55,5 @@ def in_parallel[Item, Result](
 
 def _silence(abandoned: Sequence[threading.Thread]) -> None:
     """Hide the retries of these threads, whose connections the library closes when we exit."""
-    for name in RETRY_LOGGERS:
-        logging.getLogger(name).addFilter(lambda _: threading.current_thread() not in abandoned)
+    for handler in logging.getLogger("huggingface_hub").handlers:
+        handler.addFilter(lambda _: threading.current_thread() not in abandoned)
