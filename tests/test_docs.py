@@ -44,7 +44,8 @@ from tests.support.manual import (
     save_files,
 )
 
-PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md"), ROOT / "benchmarks" / "README.md"])
+PAGES = [*DOCS.rglob("*.md"), *ROOT.glob("*.md"), *ROOT.glob("changelogs/*.md")]
+PAGES = sorted([*PAGES, ROOT / "benchmarks" / "README.md"])
 OTHER_PROGRAMS = {"cd", "curl", "docker", "git", "kubectl", "nox", "pip", "python", "sbatch", "sky"}
 OTHER_PROGRAMS |= {"export", "llama-cli", "lm_eval", "loginctl", "ollama", "ssh", "systemctl"}
 MAX_WORDS = 38_000

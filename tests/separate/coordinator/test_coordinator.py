@@ -262,7 +262,7 @@ def test_the_first_agent_is_awaited_while_it_loads() -> None:
         run.tick(now_s)
     assert not run.run.is_done
     assert tuple(fields["text"] for kind, fields in run.run.outbox.events if kind == "waiting") == (
-        "waiting for 1 agents to build their tasks: a",
+        "waiting for 1 agent to build the tasks: a",
     )
     run.tick(251.0)
     assert "agents was ready" in run.run.failure

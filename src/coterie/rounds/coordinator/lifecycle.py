@@ -427,7 +427,7 @@ def wait_for_agents(run: Run) -> Steps:
 
     yield Wait(
         lambda: has_ended() or (has_enough() and not membership.server.is_missing),
-        f"{run.num_agents} agents to build the task",
+        f"{run.num_agents} agent{'' if run.num_agents == 1 else 's'} to build the task",
         lambda: _late_agents(membership),
         expected_s=math.inf if run.job.is_queued_script else 0.0,  # It may train by itself.
         timeout_s=run.job.agents.patience_s,

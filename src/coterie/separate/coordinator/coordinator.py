@@ -85,7 +85,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         run.now_s = run.started_s = run.training_began_s = now_s
         wait = Wait(
             lambda: run.has_begun,
-            f"{run.num_agents} agents to build their tasks",
+            f"{run.num_agents} agent{'' if run.num_agents == 1 else 's'} to build the tasks",
             lambda: run.late_agents,
         )
         self._waits.begin(wait, now_s)
