@@ -21,6 +21,7 @@ from tests.support.llm.chats import write
 from tests.support.llm.post_training import (
     DISTILLATION,
     GRPO,
+    LR,
     WITH_TOOLS,
     job_of,
     save_model,
@@ -56,7 +57,10 @@ def evaluate(*words):
 def test_a_run_is_measured_by_its_own_objective(root, threads, objective):
     data = {"dpo": "pairs.jsonl", "sft": "chats.jsonl"}.get(objective, "prompts.jsonl")
     task = TASKS[objective] | {"validation": data, "template_options": SYSTEM}
-    run = train(root, task, until={"steps": 2}).folder
+    # Commands refuse weights that a high rate has made worse than their base model.
+    rate = 0.01 if objective == "distillation" else LR
+    optimizer = {"call": "torch.optim:SGD", "with": {"lr": rate}}
+    run = train(root, task, until={"steps": 2}, optimizer=optimizer).folder
     report = evaluate("base", run, data)
     before, after = report["models"].values()
     own = read_score(run / BEST_FILE).metrics

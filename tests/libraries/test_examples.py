@@ -186,6 +186,6 @@ def test_half_precision_and_a_compiled_model_in_company(desk: Any) -> None:
     )
     output(desk.start("run", *words, "--runs", desk.runs, "--json", "small.py"))
     said = [event["text"] for event in desk.events() if event["kind"] == "said"]
-    losses = [float(text.split()[1]) for text in said]
+    losses = [float(text.split()[1]) for text in said if text.startswith("loss")]
     assert len(losses) == 4
     assert losses[-1] < losses[0]

@@ -188,3 +188,13 @@ def test_a_watched_model_is_saved_without_coterie():
     ModelCalls(model).watch(inputs)
     assert b"coterie" not in pickle.dumps(model)
     assert torch.equal(copy.deepcopy(model)(inputs), model(inputs))
+
+
+def test_a_trial_keeps_a_buffer_that_is_a_parameter_object():
+    """The random states of Keras are such buffers, which it changes by its own reference."""
+    model, state = torch.nn.Linear(2, 2), torch.nn.Parameter(torch.ones(2), requires_grad=False)
+    model.register_buffer("state", state)
+    with leaving_no_trace(model):
+        state.add_(1)
+    assert model.get_buffer("state") is state
+    assert state.tolist() == [1, 1]

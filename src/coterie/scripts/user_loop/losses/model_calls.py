@@ -198,6 +198,9 @@ def leaving_no_trace(model: nn.Module) -> Iterator[SavedWeights]:
     outer = OuterValues(model)
     attributes = [(module, dict(vars(module))) for module in model.modules()]
     buffers = [(m, *named) for m in model.modules() for named in m.named_buffers(recurse=False)]
+    # Keras keeps its own reference to such a buffer, and `setattr` would make it a parameter.
+    held = [(each, each.clone()) for *_, each in buffers if isinstance(each, nn.Parameter)]
+    buffers = [each for each in buffers if not isinstance(each[2], nn.Parameter)]
     for module, name, buffer in buffers:
         setattr(module, name, buffer.clone())
     with ignoring_reads():
@@ -211,6 +214,8 @@ def leaving_no_trace(model: nn.Module) -> Iterator[SavedWeights]:
         finally:
             for module, name, buffer in buffers:
                 setattr(module, name, buffer)
+            for buffer, values in held:
+                buffer.data.copy_(values)
             for module, saved in attributes:
                 vars(module).update(saved)
             outer.restore()
