@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
 from tests.support import framework_threads as shared
-from tests.support.gradient_edits import EDITS, clip
+from tests.support.gradient_edits import EDITS, HOOKS, clip
 from tests.support.losses import make_model, make_samples
 from tests.support.shared_losses import NUM_SAMPLES, assert_exact, weights_of
 
@@ -17,7 +17,7 @@ separate_threads = shared.separate_threads
 SAMPLES = TensorDataset(*make_samples(NUM_SAMPLES))
 
 
-def with_accelerate(edit, me):
+def with_accelerate(edit, me, make_model=make_model):
     accelerator = shared.accelerate.Accelerator(cpu=True, gradient_accumulation_steps=3)
     optimizer = torch.optim.SGD((model := make_model()).parameters(), shared.RATE)
     model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(SAMPLES, 4))
@@ -32,7 +32,7 @@ def with_accelerate(edit, me):
     return weights_of(model)
 
 
-def with_lightning(edit, me):
+def with_lightning(edit, me, make_model=make_model):
     class Module(shared.lightning.LightningModule):
         on_after_backward = edit
 
@@ -49,7 +49,7 @@ def with_lightning(edit, me):
     return weights_of(module)
 
 
-def with_trainer(edit, me):
+def with_trainer(edit, me, make_model=make_model):
     class Trainer(shared.transformers.Trainer):
         def compute_loss(self, model, inputs, num_items_in_batch=None):
             return F.mse_loss(model(inputs["x"]), inputs["y"])
@@ -72,3 +72,10 @@ def read(model):
 @pytest.mark.parametrize("script", [with_accelerate, with_lightning, with_trainer])
 def test_an_edit_after_every_micro_batch_is_exact(script, edit):
     assert_exact(partial(script, edit), may_cut=edit is read and script is with_trainer)
+
+
+@pytest.mark.parametrize("hook", HOOKS)
+@pytest.mark.parametrize("script", [with_accelerate, with_lightning, with_trainer])
+def test_a_hook_of_the_backward_pass_is_exact(script, hook):
+    train = partial(script, lambda model: None, make_model=lambda: hook(make_model()))
+    assert_exact(train, may_cut=False)

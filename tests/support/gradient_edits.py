@@ -1,4 +1,6 @@
-"""Ways in which scripts change gradients after the backward pass."""
+"""Ways in which scripts change gradients during or after the backward pass."""
+
+from functools import partial
 
 import torch
 
@@ -23,3 +25,24 @@ def penalize(model):
 
 
 EDITS = clamp_data, replace, penalize
+
+
+def hook_module(model):
+    model[-1].register_full_backward_hook(lambda _, inputs, __: (inputs[0].clamp(-0.004, 0.004),))
+    return model
+
+
+def hook_activation(model):
+    """Register a hook within the forward pass, where the model's tables do not show it."""
+    forward = model[0].forward
+
+    def hooked(inputs):
+        if (outputs := forward(inputs)).requires_grad:
+            outputs.register_hook(partial(torch.clamp, min=-0.004, max=0.004))
+        return outputs
+
+    model[0].forward = hooked
+    return model
+
+
+HOOKS = hook_module, hook_activation

@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from coterie.errors import JobError
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.steps.gradient_edits import GradientWatch
-from tests.support.gradient_edits import EDITS, clip
+from tests.support.gradient_edits import EDITS, HOOKS, clip
 from tests.support.losses import make_model, make_samples
 from tests.support.shared_losses import (
     NUM_SAMPLES,
@@ -20,7 +20,7 @@ from tests.support.shared_losses import (
 )
 
 
-def script(*edits, accumulate=1, is_scaled=False, hook=None):
+def script(*edits, accumulate=1, is_scaled=False, hook=None, make_model=make_model):
     def train(me):
         model, scaler = make_model(), torch.amp.GradScaler("cpu", enabled=is_scaled)
         loader = DataLoader(TensorDataset(*make_samples(NUM_SAMPLES)), STEP_SIZE // accumulate)
@@ -76,6 +76,28 @@ def test_the_main_process_reads_the_gradient_of_one_machine(is_before_step):
 
 def test_a_gradient_hook_is_exact():
     assert_exact(script(hook=lambda gradient: gradient.clamp(-0.02, 0.02)), may_cut=False)
+
+
+@pytest.mark.parametrize("accumulate", [1, 3])
+@pytest.mark.parametrize("hook", HOOKS)
+def test_a_hook_of_a_module_or_an_activation_is_exact(hook, accumulate):
+    train = script(accumulate=accumulate, make_model=lambda: hook(make_model()))
+    assert_exact(train, may_cut=False)
+
+
+def test_hooks_of_libraries_and_of_other_backward_passes_keep_the_parallelism():
+    library = {"__name__": "torch.nn"}
+    exec("def observe(module, inputs, outputs): outputs.register_hook(lambda _: None)", library)
+
+    def observed():
+        (model := make_model())[0].register_forward_hook(library["observe"])
+        return model
+
+    def explain(model):
+        (outputs := torch.ones(2, requires_grad=True).exp()).register_hook(lambda _: None)
+        torch.autograd.grad(outputs.sum(), outputs)
+
+    assert_exact(script(explain, make_model=observed), may_cut=True)
 
 
 @pytest.mark.parametrize("hook", [lambda gradient: gradient.clamp(-0.02, 0.02), None])

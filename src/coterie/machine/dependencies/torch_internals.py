@@ -31,12 +31,13 @@ FAKE_TENSORS = "torch._subclasses.fake_tensor"
 # Only in these tested releases do we avoid importing the compiler, by imitating what it would do.
 DEFERRABLE_RELEASES = ("2.13",)
 COMPILED_PREFIX = "_orig_mod."  # torch.compile puts it before the keys of a state dict
-_HOOK_TABLES = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+_BACKWARD_TABLES = ("_backward_pre_hooks", "_backward_hooks")
+_GLOBAL_BACKWARD_TABLES = ("_global_backward_pre_hooks", "_global_backward_hooks")
+_HOOK_TABLES = ("_forward_pre_hooks", "_forward_hooks", *_BACKWARD_TABLES)
 _GLOBAL_HOOK_TABLES = (
     "_global_forward_pre_hooks",
     "_global_forward_hooks",
-    "_global_backward_pre_hooks",
-    "_global_backward_hooks",
+    *_GLOBAL_BACKWARD_TABLES,
 )
 
 Method = Callable[..., Any]
@@ -165,6 +166,13 @@ def global_user_hooks() -> list[Any]:
     """Return such hooks that apply to all modules."""
     tables = (require("torch", nn.modules.module, name) for name in _GLOBAL_HOOK_TABLES)
     return [hook for each in tables for hook in each.values() if _is_user_hook(hook)]
+
+
+def has_user_backward_hooks(model: nn.Module) -> bool:
+    """Return whether such a hook takes part in the backward pass of a model or one of its parts."""
+    tables = [require("torch", nn.modules.module, name) for name in _GLOBAL_BACKWARD_TABLES]
+    tables += [require("torch", m, name) for m in model.modules() for name in _BACKWARD_TABLES]
+    return any(_is_user_hook(hook) for each in tables for hook in each.values())
 
 
 def remove_user_hooks(module: nn.Module) -> None:

@@ -70,7 +70,7 @@ class StepSupply(WorkerRequests):
         has_norm = any(isinstance(part, BatchNorm) for part in model.modules())
         self._min_samples = 2 if has_norm else 1  # one sample has no variance
         self._parameters = [p for _, p in named_parameters(model, optimizer)]
-        self.edits = GradientWatch(lambda: self._parameters, may_drop=accumulate == 1)
+        self.edits = GradientWatch(lambda: self._parameters, may_drop=accumulate == 1, model=model)
         self.upcoming_batches: UpcomingBatches = tuple
         self.round_plan: RoundPlan | None = None
         self.keeps_whole = False

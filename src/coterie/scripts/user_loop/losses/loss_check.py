@@ -71,9 +71,9 @@ WHOLE_ADVICE = (
     "{remedies}."
 )
 EDITED_ADVICE = (
-    f"One agent computes each step, because {EDITED}. For more parallelism, add penalties to the "
-    "loss, and clip once in each step, by passing all of `model.parameters()` to "
-    "`clip_grad_norm_` or `clip_grad_value_`."
+    f"One agent computes each step, because {EDITED}. For more parallelism, remove backward "
+    "hooks, add penalties to the loss, and clip once in each step, by passing all of "
+    "`model.parameters()` to `clip_grad_norm_` or `clip_grad_value_`."
 )
 READ_ADVICE = (
     f"One agent computes each step, because {READ}. For more parallelism, read them only after "
@@ -84,7 +84,7 @@ APPROXIMATE_WARNING = (
     "approximates that of one machine. Remove --strategy to keep them whole{remedy}."
 )
 HOOK_WARNING = (
-    "A gradient hook on a parameter sees only each agent's part of the gradient, because the "
+    "A gradient hook of the script sees only each agent's part of the gradient, because the "
     "loss's reduction is declared. Unless the hook is linear, as a mask is, the result differs "
     "from that of one machine. Remove the declaration to let one agent compute each step."
 )

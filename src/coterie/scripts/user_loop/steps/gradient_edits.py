@@ -1,4 +1,4 @@
-"""Observes whether a script changes its gradients between a backward pass and the step.
+"""Observes whether a script changes its gradients in a backward pass or before the step.
 
 Such an edit is exact only if one agent computes the whole step. A write through `.data` does not
 count as a new version of a tensor, so the values are compared too.
@@ -7,16 +7,22 @@ count as a new version of a tensor, so the values are compared too.
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.machine.dependencies.torch_internals import has_tensor_hooks, write_count
+from coterie.machine.dependencies.torch_internals import (
+    has_tensor_hooks,
+    has_user_backward_hooks,
+    write_count,
+)
+from coterie.machine.dependencies.user_modules import is_user_module
 from coterie.scripts.user_loop.steps.gradient_reads import ReadWatch
 from coterie.scripts.user_loop.weight_watch import ignoring_reads
 from coterie.training.checksums import Checksums
@@ -29,6 +35,8 @@ EDIT_AFTER_CLIP_ERROR = (
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _current: ContextVar[GradientWatch] = ContextVar("gradient_watch")
 _unscale = torch.amp.GradScaler.unscale_
+_register_hook = Tensor.register_hook
+_num_hook_calls = 0  # for the whole process, because a GPU runs hooks in a thread of its own
 
 
 class _Mark(NamedTuple):
@@ -60,8 +68,15 @@ class _Reading:
 class GradientWatch:
     """Compares a script's gradients with those that its last backward pass has left."""
 
-    def __init__(self, get_parameters: Callable[[], Sequence[Tensor]], may_drop: bool) -> None:
+    def __init__(
+        self,
+        get_parameters: Callable[[], Sequence[Tensor]],
+        may_drop: bool,
+        model: nn.Module | None = None,
+    ) -> None:
         """With `may_drop`, setting a gradient to None does not count as an edit."""
+        Tensor.register_hook = _register_counted_hook  # type: ignore[method-assign]
+        self._model = model
         self._get_parameters = get_parameters
         self.may_drop = may_drop
         self._marks: _Reading | None = None
@@ -76,6 +91,8 @@ class GradientWatch:
         self.has_hooks |= self._finds_hooks()
 
     def _finds_hooks(self) -> bool:
+        if self._model is not None and has_user_backward_hooks(self._model):
+            return True
         with ignoring_reads():
             return any(map(has_tensor_hooks, self._get_parameters()))
 
@@ -87,7 +104,11 @@ class GradientWatch:
         self.has_edits |= counts_hooks and self._finds_hooks()
         self.compare()
         self._stop_reads()
+        num_earlier_calls = _num_hook_calls
         yield
+        if _num_hook_calls > num_earlier_calls:
+            self.has_hooks = True
+            self.has_edits |= counts_hooks
         self._marks, self._clipped = self._read(), set()
 
     @contextmanager
@@ -166,3 +187,18 @@ def _watched_unscale(self: Any, optimizer: Any) -> None:
     if self.is_enabled():
         with rescaling():
             _unscale(self, optimizer)
+
+
+@functools.wraps(_register_hook)
+def _register_counted_hook(self: Tensor, hook: Callable[[Tensor], Any]) -> Any:
+    """Count the calls of the script's hooks on activations, which the graph does not show."""
+
+    def counted(gradient: Tensor) -> Any:
+        global _num_hook_calls
+        _num_hook_calls += 1
+        return hook(gradient)
+
+    frame = inspect.currentframe()
+    caller = frame.f_back.f_globals.get("__name__") if frame and frame.f_back else None
+    is_counted = is_user_module(caller) and not self.is_leaf
+    return _register_hook(self, counted if is_counted else hook)  # type: ignore[no-untyped-call]
