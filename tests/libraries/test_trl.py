@@ -76,3 +76,12 @@ def test_grpo_switches_to_real_ranks_and_resumes_after_a_rank_dies(runs, model):
         load_file(f"{each}/model.safetensors") for each in (model["folder"], runs.shared)
     )
     assert (before["lm_head.weight"] - after["lm_head.weight"]).abs().max() > 1e-3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", [SFT, DPO])
+def test_metrics_of_cut_micro_batches_are_those_of_whole_ones(runs, model, script):
+    options = {"per_device_train_batch_size": 5, "gradient_accumulation_steps": 3, "max_steps": 12}
+    runs.compare(script, model | options | {"logging_steps": 2}, num_agents=2)
+    keys = "entropy", "mean_token_accuracy", "logits/chosen", "logits/rejected", "logps/chosen"
+    assert logged(runs.shared, keys) == pytest.approx(logged(runs.plain, keys), rel=1e-4, abs=1e-6)

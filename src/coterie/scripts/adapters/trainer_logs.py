@@ -9,21 +9,27 @@ from __future__ import annotations
 import json
 import math
 import time
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
 from typing import Any, TypedDict
 
+from torch import nn
+
 from coterie.cluster.transport.control.step_losses import StepLosses, StepPart, Totals, add_totals
 from coterie.errors import TrainingError
 from coterie.scripts.adapters.shared_steps import SharedSteps
+from coterie.scripts.adapters.step_gradient import Part
 from coterie.scripts.adapters.trainer_callbacks import as_plain
 from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.tasks.loss_weights import own_loss_weight
 
 MAX_OPEN_STEPS = 200  # after which the figures are combined even without a log
 POLL_INTERVAL_S = 1.0
 MAX_ATTEMPTS = 2  # with all agents, for steps whose parts were lost together with a coordinator
 TRL_TOKENS = "num_tokens"  # the only metric of TRL that is a running total
+BATCH_MARK = "\t"  # between the name of a metric and the number of its micro-batch
 
 
 class Interval(TypedDict):
@@ -47,7 +53,7 @@ class TrainerFigures:
             (trainer.state, "num_input_tokens_seen"),
         )
         self._owners = {name: owner for owner, name in counters if hasattr(owner, name)}
-        self._before = self.counters()
+        self.begin_step()
 
     @property
     def _trl_metrics(self) -> dict[str, list[float]]:
@@ -61,6 +67,22 @@ class TrainerFigures:
     def begin_step(self) -> None:
         """Note the counters before this agent trains."""
         self._before = self.counters()
+        self._num_batches = 0
+        self._means: dict[str, float] = {}
+        self.weights: dict[str, float] = {}  # of those means among the parts of their micro-batches
+
+    def end_batch(self, part: Part, inputs: Any) -> None:
+        """Set aside TRL's metrics of a part, because TRL logs the mean over whole micro-batches."""
+        metrics = self._trl_metrics
+        is_cut = bool(metrics) and 0 < len(part.own) < len(part.batch)
+        num_tokens = _tokens_of_metrics(self._trainer.model, inputs) if is_cut else {}
+        for name, values in metrics.items():
+            if values:
+                key = f"{name}{BATCH_MARK}{self._num_batches}"
+                self._means[key] = sum(values) / len(values)
+                self.weights[key] = num_tokens.get(name, len(part.own))
+        metrics.clear()
+        self._num_batches += 1
 
     def count(self, inputs: Any) -> None:
         """Count a batch that is trained outside the Trainer's loop."""
@@ -73,6 +95,7 @@ class TrainerFigures:
         metrics = self._trl_metrics
         means = {name: sum(each) / len(each) for name, each in metrics.items() if each}
         metrics.clear()
+        means, self._means = means | self._means, {}
         sums = {name: value - self._before[name] for name, value in self.counters().items()}
         self.set_counters(self._before)
         return means, {name: value for name, value in sums.items() if value}
@@ -93,6 +116,20 @@ class TrainerFigures:
         if TRL_TOKENS in means:
             means = {**means, TRL_TOKENS: self.counters().get("_total_train_tokens", 0)}
         self._trl_metrics.update({name: [value] for name, value in means.items()})
+
+
+def _tokens_of_metrics(model: nn.Module, inputs: Any) -> dict[str, float]:
+    """Return the divisors of those metrics of SFT and DPO that are means over tokens."""
+    if "labels" in inputs or "completion_mask" not in inputs:
+        num = own_loss_weight(model, inputs)
+        return {} if num is None else {"entropy": num, "mean_token_accuracy": num}
+    chosen, rejected = (float(each.sum()) for each in inputs["completion_mask"][:, 1:].chunk(2))
+    return {
+        "entropy": chosen + rejected,
+        "mean_token_accuracy": chosen,
+        "logits/chosen": chosen,
+        "logits/rejected": rejected,
+    }
 
 
 class TrainerLogs:
@@ -131,6 +168,7 @@ class TrainerLogs:
             stop=share.stop / share.total,
             weight=share.fraction if gradient.weight is None else gradient.weight,
             means={name: value for name, value in means.items() if math.isfinite(value)},
+            weights=self.figures.weights,
             sums=sums,
             group_version=self._group_version,
         )
@@ -214,7 +252,13 @@ class TrainerLogs:
     def _take_means(self) -> float:
         """Give the trainer the metrics of the unlogged steps, and return their loss."""
         totals, self._unlogged = self._unlogged, Totals(means={}, counts={}, sums={})
-        means = {name: value / totals["counts"][name] for name, value in totals["means"].items()}
+        sums = defaultdict[str, float](float)
+        counts = Counter[str]()
+        for key, value in totals["means"].items():
+            name = key.partition(BATCH_MARK)[0]
+            sums[name] += value
+            counts[name] += totals["counts"][key]
+        means = {name: value / counts[name] for name, value in sums.items()}
         loss = means.pop("loss", 0.0)
         self.figures.set_means({} if self._has_gap else means)
         return loss

@@ -134,6 +134,8 @@ class TrainerLoop(AcceleratedTraining):
             self.steps.watch(part, inputs)
             loss = train(model, inputs, num_items)
             self.steps.loop.clip_now()
+        if not self.me.is_timed:  # Leased samples do not form the script's micro-batches.
+            self._logs.figures.end_batch(part, inputs)
         if not self._parts and self.steps.share is not None and self.steps.share.fraction < 1:
             # A trainer may clip just the parameters that have gradients, and all agents must select
             # the same ones.

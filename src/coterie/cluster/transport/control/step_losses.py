@@ -29,13 +29,15 @@ class StepPart(WireMessage):
     weight: NonNegative  # in the step's means
     means: dict[str, float] = Field(default_factory=dict)  # such as the loss; all are finite
     sums: dict[str, float] = Field(default_factory=dict)  # such as the number of tokens
+    weights: dict[str, NonNegative] = Field(default_factory=dict)  # of means with their own
     group_version: int = 0
 
     def portion(self, start: float, stop: float, share: float) -> StepPart:
         """Return a part at another place, which holds a share of this one's samples."""
         sums = {name: share * value for name, value in self.sums.items()}
         changes = {"start": start, "stop": stop, "weight": share * self.weight, "sums": sums}
-        return self.model_copy(update=changes)
+        weights = {name: share * value for name, value in self.weights.items()}
+        return self.model_copy(update={**changes, "weights": weights})
 
 
 class Totals(TypedDict):
@@ -133,7 +135,8 @@ def _joined(parts: list[StepPart]) -> StepPart:
     for part in parts:
         sums.update(part.sums)
         for name, value in part.means.items():
-            weighted[name] += part.weight * value
-            weights[name] += part.weight
+            weight = part.weights.get(name, part.weight)
+            weighted[name] += weight * value
+            weights[name] += weight
     means = {name: weighted[name] / weight for name, weight in weights.items() if weight}
     return StepPart(step=parts[0].step, start=0, stop=1, weight=1, means=means, sums=dict(sums))
