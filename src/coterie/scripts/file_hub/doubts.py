@@ -25,7 +25,7 @@ UNREPORTED = (
 )
 STRANDED = (
     "The script has saved {} on {machine}, from where it was not sent. Copy it, and save results "
-    "in the project folder, outside of hidden folders and links."
+    "as new files in the project folder, outside of hidden folders and links."
 )
 HALF_WRITTEN = "{} is incomplete, because the script was interrupted while it wrote it. Delete it."
 

@@ -559,7 +559,7 @@ class WriteWatcher:
                 self._withhold(name, OUTSIDE, stamp, result=self._as_result(name))
             return None
         if not is_own:
-            self._withhold(name, CHANGED, stamp)
+            self._withhold(name, CHANGED, stamp, result=name if self._is_main() else "")
             return None
         if not self._has_room(name):
             return None
@@ -781,6 +781,8 @@ class WriteWatcher:
         if (record := self.files.records.get(name)) is None or record.state != "withheld":
             record = Record(name, "withheld", stamp, reason=reason, target=result)
             self._put(replace(record, may_be_foreign=may_be_foreign))
+        elif result and not record.target:  # as after this process has become the main one
+            self._put(replace(record, target=result))
 
     def _has_room(self, name: str) -> bool:
         """Return whether a file fits within `MAX_FILES`. A full folder does not block others."""
