@@ -430,3 +430,21 @@ def test_a_pause_expires_and_a_damaged_one_holds(tmp_path, monkeypatch):
     assert describe_pause() == "paused by its owner"
     for text in ("2", "0h", "-1h", "soon"):
         assert "like 45m" in CliRunner().invoke(app, ["pause", "--for", text]).output
+
+
+def test_a_machine_that_cannot_reach_its_pool_names_the_cause_once(setup, monkeypatch):
+    def reports():
+        return [text for text in setup.told if "keeps waiting" in text]
+
+    setup.lend()
+    setup.exchange()
+    monkeypatch.setattr(stay, "UNREACHED_S", 0.0)
+    setup.exchange()
+    assert not reports()
+    endpoint = setup.pool.endpoint
+    setup.pool.close()
+    setup.until(reports)
+    for _ in range(3):
+        setup.machine.tick()
+    (text,) = reports()
+    assert f"coterie doctor {endpoint}" in text

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 import shutil
@@ -35,6 +36,7 @@ from coterie.machine.host.lent_agents import OWN_MACHINE_VARIABLE, OWNER_DEADLIN
 from coterie.machine.host.pause import describe_pause, lending_folder
 from coterie.machine.limits.resources import granted_cores
 from coterie.machine.network.addresses import dial
+from coterie.machine.network.obstacles import discovery_obstacle, unreachable_advice
 from coterie.machine.processes.child_process import RELAUNCH_KEY_VARIABLE, describe_exit
 from coterie.pool.lending.lent_devices import (
     UNCHECKED,
@@ -57,6 +59,7 @@ REPLACED_AFTER_S = 30.0  # of silence from a run, while its owner responds elsew
 OFFER_LIFETIME_S = 60.0  # A move is completed even if the pool dies in the middle of it.
 POOL_GONE_S = 3.0
 DIAL_S = 0.5
+UNREACHED_S = 30.0  # of waiting for an owner, after which the likely cause is named
 MIN_RETRY_S, MAX_RETRY_S = 10.0, 600.0
 FORGET_S = 3600.0  # after which an earlier exit no longer delays the next try
 RETIRING = "waiting for the jobs on its machine to end, in order to upgrade"
@@ -142,6 +145,7 @@ class StayingMachine:
         self._exits: dict[tuple[str, LentDevice], AgentExit] = {}
         self._retries: dict[tuple[str, LentDevice], tuple[float, float]] = {}  # delay and time
         self._reported: set[tuple[str, str]] = set()
+        self._reached_s: dict[str, float] = {}  # by pairing ID; infinite once silence is reported
         self._held: dict[LentDevice, str] = dict.fromkeys(self._devices, UNCHECKED)
         self._is_closing = False
         self._read_at_s = 0.0
@@ -202,6 +206,8 @@ class StayingMachine:
         self._watch.update(self._owners, bool(self._works) or any(a.responds for a in pollers))
         self._update_holds()
         self._update_pollers()
+        for owner in () if self._is_own else self._owners:
+            self._report_silence(owner, now_s)
         for work in self._works:
             self._supervise(work)
         self._prepare_devices()
@@ -345,6 +351,19 @@ class StayingMachine:
                     f"{poller.owner.peer.name}, or the pairing has been revoked there."
                 )
             self._reported.add(key)
+
+    def _report_silence(self, owner: StoredPairing, now_s: float) -> None:
+        """Name the likely cause once, if neither a pool nor a run of an owner can be reached."""
+        pollers = (each for each in self._pollers.values() if each.owner.id == owner.id)
+        if any(each.is_reached for each in pollers):
+            self._reached_s[owner.id] = now_s
+        elif now_s > self._reached_s.setdefault(owner.id, now_s) + UNREACHED_S:
+            self._reached_s[owner.id] = math.inf
+            cause = unreachable_advice(owner.endpoint) if owner.endpoint else discovery_obstacle()
+            self._tell(
+                f"No pool or run of {owner.peer.name} responds, so this machine keeps waiting. If "
+                f"one is running, the connection fails. {cause}"
+            )
 
     def _supervise(self, work: Work) -> None:
         process = work.process

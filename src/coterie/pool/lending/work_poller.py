@@ -36,6 +36,13 @@ class WorkPoller:
         return self.grant is not None and self.refusal is None
 
     @property
+    def is_reached(self) -> bool:
+        """Whether the newest exchange has had a response, even if that was a refusal."""
+        if self.refusal is None:
+            return self.grant is not None
+        return self.refusal.reason not in ("unreachable", "closed")
+
+    @property
     def pool_id(self) -> str:
         return self.grant.run_id if self.grant and self.grant.is_pool else ""
 
