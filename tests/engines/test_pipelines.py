@@ -41,6 +41,7 @@ def played(
     bytes_per_s: float,
     names: str = "ab",
     faults: Sequence[Fault] = (),
+    slowdown: float = 1.0,
     **until: float,
 ) -> SimulationResult:
     """About one epoch in virtual time, on devices that need 0.4 s for a sample."""
@@ -53,7 +54,7 @@ def played(
         "until": until or {"epochs": 1.0},
         "strategy": strategy,
     }
-    devices = tuple(Device(name, 0.001, 0.4, 10**6) for name in names)
+    devices = tuple(Device(name, 0.001, 0.4 * slowdown**at, 10**6) for at, name in enumerate(names))
     links = tuple(
         Link(a, b, 1e-5, bytes_per_s) for i, a in enumerate(names) for b in names[i + 1 :]
     )
@@ -93,6 +94,34 @@ def test_a_pipeline_equals_gradients_averaged_over_the_whole_batch(worker_group:
     torch.testing.assert_close(
         mine, vectors(played("all-reduce", FAST, steps=16.0))[0], atol=1e-5, rtol=1e-4
     )
+
+
+def test_a_pipeline_with_unequal_shares_takes_the_steps_of_one_machine(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    seen: dict[ModelLearner, list[Any]] = {}
+    fetch = ModelLearner.fetch
+    last = {}
+
+    def note_batch(learner: ModelLearner, indices: Any) -> Any:
+        last[learner] = list(indices)
+        return fetch(learner, indices)
+
+    def note_step(learner: ModelLearner, stage: Any) -> None:
+        seen.setdefault(learner, []).append(last[learner])
+        learner.apply_gradient()  # A simulated agent also stands in for the other stages.
+
+    monkeypatch.setattr(ModelLearner, "fetch", note_batch)
+    monkeypatch.setattr(ModelLearner, "step_stage", note_step)
+    cut = "chain(Every(8), Pipeline(('4',), micro_batches=16), Reduce(), Outer(1.0))"
+    trained, _ = vectors(played(cut, FAST, slowdown=12, steps=16.0))
+    (learner, batches), (_, others) = seen.items()
+    assert batches == others
+    assert [*map(len, batches)] == [BATCH] * 16
+    alone = ModelLearner(learner.setup)
+    for batch in batches:
+        alone.apply_gradient(alone.gradient(batch)[1])
+    torch.testing.assert_close(trained, alone.vector(), atol=1e-5, rtol=1e-4)
 
 
 def test_over_slow_links_a_pipeline_is_chosen_and_over_fast_ones_it_is_not(
