@@ -198,6 +198,11 @@ def test_nothing_but_code_and_inputs_can_be_obtained(monkeypatch):
         job.request(messages.BLOCKS, block_hash(b"CANARY").encode())
 
 
+def test_a_module_that_is_named_like_a_secret_is_sent_if_it_is_named():
+    write(Path(), {"secrets.py": "LENGTH = 8"})
+    assert "secrets.py" in read(Started(submit(inputs=[".", "secrets.py"])).enter())
+
+
 def test_content_is_sent_once_although_a_job_edits_it_and_the_cache_has_a_limit(monkeypatch):
     write(Path(), files := {"a": "same", "b": "same", "c": "other"})
     for expected, limit_bytes in ((3, 100), (0, 0), (3, 0)):

@@ -759,15 +759,17 @@ def test_a_change_among_more_reads_than_are_followed_is_named(run, monkeypatch, 
     assert run.finish().partition(" or read")[0] == expected
 
 
+@pytest.mark.parametrize("has_ranks", [True, False])
 @pytest.mark.parametrize("writers", [["laptop"], NAMES])
-def test_lines_that_only_a_joined_machine_appends_to_its_own_file_fail_the_run(tmp_path, writers):
+def test_appended_lines_that_stay_on_a_joined_machine_fail_the_run(tmp_path, writers, has_ranks):
     for name in NAMES:
         write(tmp_path / name / "results.csv", "old\n")
         os.utime(tmp_path / name / "results.csv", (1, 1))
     run = TwoFolders(tmp_path)
+    run.sync.is_main = None if has_ranks else lambda: True
     for name in writers:
         with run.rank(name), open("results.csv", "a") as file:
             file.write("new\n")
     os.utime(run.desk / "results.csv", (time.time() + 1,) * 2 if "desk" in writers else (1, 1))
     run.finish()
-    assert ("results.csv on laptop" in run.hub.failure) == ("desk" not in writers)
+    assert ("results.csv on laptop" in run.hub.failure) == ("desk" not in writers or not has_ranks)

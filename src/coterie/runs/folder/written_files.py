@@ -58,6 +58,7 @@ _rmdir = os.rmdir
 _unlink = os.unlink
 UNWATCHED = re.compile(r"\.coterie.*|\.cache|\.git|__pycache__|(site|dist)-packages", re.IGNORECASE)
 VIRTUAL_ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
+CHANGED = "the script has changed a file that the run did not create"
 RUN_MARKS = (".in-use", ".backup")
 # A script's own output folder may happen to be the run folder, so only these entries are left out.
 RUN_ENTRIES = re.compile(

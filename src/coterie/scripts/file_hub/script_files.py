@@ -26,6 +26,7 @@ from coterie.machine.files.atomic_file import atomic_write
 from coterie.planner.listing import format_names
 from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.written_files import (
+    CHANGED,
     FILE_TIME_ERROR_NS,
     RECORDS_FOLDER,
     Record,
@@ -242,7 +243,11 @@ class FolderHub:
         """Doubt a machine's results that cannot be sent, unless this one has written them too."""
         for each in peer.stranded:
             stamp = stamp_of(self.files.project / each)
-            if each.endswith("/") or not stamp or int(stamp.split()[1]) < self._opened_ns:
+            is_outdated = not stamp or int(stamp.split()[1]) < self._opened_ns
+            # Two main processes in turn have each appended only their own lines.
+            own = None if peer.status.has_ranks else self.files.records.get(each)
+            is_split = own is not None and own.reason == CHANGED and bool(own.target)
+            if each.endswith("/") or is_outdated or is_split:
                 self._doubts.add([each], doubts.STRANDED, name)
 
     def _conclude(self, main_agent: str) -> None:

@@ -28,6 +28,7 @@ import psutil
 from coterie.errors import CoterieError
 from coterie.machine.files.open_files import flush_open_files
 from coterie.runs.folder.written_files import (
+    CHANGED,
     FILE_TIME_ERROR_NS,
     NODE_COPY_VARIABLE,
     UNWATCHED,
@@ -53,7 +54,6 @@ SCAN_SHARE = 0.02  # of one core, at most
 CACHE_VARIABLE = re.compile(r"\w+_CACHE(_DIR|_HOME)?|(HF|TORCH|KERAS)_HOME")
 CACHE_FOLDERS = ("AppData", "Caches")  # of Windows and macOS
 HIDDEN_FOLDER = re.compile(r"([^/]+/)*?\.[^/]*(?=/)")
-CHANGED = "the script has changed a file that the run did not create"
 OUTSIDE = "a symbolic link leads out of the project folder"
 ELSEWHERE = "the script has saved it outside the project folder"
 HIDDEN = "it is a hidden folder. If it holds results, give it a name without a leading dot"
