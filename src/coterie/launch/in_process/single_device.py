@@ -112,7 +112,7 @@ class SingleDeviceRun:
         with self.learner.resuming(snapshot.private):
             self.learner.restore(snapshot.weights, snapshot.private)
         self._record.restore(saved_checkpoint.meta)
-        checkpoint.check_order(self.learner.order_digest, saved_checkpoint.meta)
+        checkpoint.check_order(self.learner.order_digest, self.job, saved_checkpoint.meta)
         self._record.patience.restore(self.run.folder, self._record.num_steps)
         self._steps_of_others = self._record.num_steps - self.learner.num_steps
         self._resumed = replace(saved_checkpoint, files={})  # the files would only take memory

@@ -7,9 +7,10 @@ from typing import Any
 
 from coterie.cluster.transport.control.data_fingerprint import DataFingerprint
 from coterie.cluster.transport.control.messages import TaskReady
+from coterie.config.job import Job
 from coterie.machine.dependencies.libraries import library_mismatch
 from coterie.rounds.coordinator.state.run_state import Run
-from coterie.runs.checkpoints.checkpoint import CHANGED_ORDER_ERROR, has_current_digests
+from coterie.runs.checkpoints.checkpoint import CHANGED_ORDER_ERROR, must_match_digests
 from coterie.runs.contents import differing_parts
 from coterie.runs.log.event_text import join_some
 from coterie.runs.signature import changed_tensors
@@ -57,7 +58,7 @@ def find_mismatch(run: Run, name: str, ready: TaskReady) -> str:
     if run.first_ready and (reason := find_difference(run, name, ready, *run.first_ready)):
         return reason
     if run.layout is None:
-        return _changed_data(ready, run.resume.meta) if run.resume else ""
+        return _changed_data(run.job, ready, run.resume.meta) if run.resume else ""
     # A restarted coordinator knows these from its log, before any agent has returned.
     known = (run.layout, run.progress.ledger.num_train, run.task_sources, run.job.batch)
     layout = Layout(ready.names, ready.shapes)
@@ -66,10 +67,10 @@ def find_mismatch(run: Run, name: str, ready: TaskReady) -> str:
     return TASK_MISMATCH.format(name=name, differs=layout.difference(run.layout))
 
 
-def _changed_data(ready: TaskReady, meta: Mapping[str, Any]) -> str:
+def _changed_data(job: Job, ready: TaskReady, meta: Mapping[str, Any]) -> str:
     """Return how an agent's samples differ from those of the checkpoint, or ""."""
     # For another number of samples, the ledger's error names both numbers.
-    if meta.get("num_train") != ready.num_train or not has_current_digests(meta):
+    if meta.get("num_train") != ready.num_train or not must_match_digests(job, meta):
         return ""
     stored = DataFingerprint.model_validate(meta["data"]) if meta.get("data") else None
     if ready.data and stored and (difference := ready.data.difference(stored)):

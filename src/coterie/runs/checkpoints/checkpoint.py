@@ -23,7 +23,10 @@ from itertools import chain, count, zip_longest
 from pathlib import Path, PurePosixPath
 from typing import Any, cast
 
+from coterie.config.job import Job
+from coterie.config.task_section import SplitSpec
 from coterie.errors import CheckpointError
+from coterie.leases import count_positions
 from coterie.machine.files.atomic_file import replace_file, sync_folder
 from coterie.runs.checkpoints.draft_file import UploadedFile
 from coterie.runs.checkpoints.file_data import FileData, blocks_of
@@ -183,14 +186,21 @@ def describe_layout(layout: Layout) -> dict[str, JSON]:
     return {"names": list(layout.names), "shapes": [list(shape) for shape in layout.shapes]}
 
 
-def has_current_digests(meta: Mapping[str, Any]) -> bool:
-    """Return whether a checkpoint's digests of its data can be compared with today's."""
-    return meta.get("digest_version") == DIGEST_VERSION
+def must_match_digests(job: Job, meta: Mapping[str, Any]) -> bool:
+    """Return whether a resumed run's data must have the digests that its checkpoint has stored.
+
+    If samples are held out by their content, only an unfinished epoch depends on their positions.
+    """
+    if meta.get("digest_version") != DIGEST_VERSION:
+        return False
+    if not (isinstance(job.task, SplitSpec) and job.task.splits_by_content):
+        return True
+    return any(0 < count_positions(spans) < meta["num_train"] for spans in meta["free"].values())
 
 
-def check_order(order_digest: int, meta: Mapping[str, Any]) -> None:
+def check_order(order_digest: int, job: Job, meta: Mapping[str, Any]) -> None:
     """Raise CheckpointError if a run would resume on other samples than its checkpoint had."""
-    if has_current_digests(meta) and meta.get("order_digest") not in (None, order_digest):
+    if must_match_digests(job, meta) and meta.get("order_digest") not in (None, order_digest):
         raise CheckpointError(CHANGED_ORDER_ERROR)
 
 

@@ -111,7 +111,7 @@ class SplitLoop:
         self._resumed, self._skipped_warning = checkpoint.load_resumable(resume, reads_files=False)
         checkpoint.check_layout(self._task.layout, self._resumed.meta)
         self._record.restore(self._resumed.meta)
-        checkpoint.check_order(self._order_digest, self._resumed.meta)
+        checkpoint.check_order(self._order_digest, self._job, self._resumed.meta)
         self._record.patience.restore(self._run.folder, self._record.num_steps)
         if self.before_crash:  # The run may have reached its goal just before the crash.
             self._record.metrics = numbers_of(self._resumed.meta, "metrics")
