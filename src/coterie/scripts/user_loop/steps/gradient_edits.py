@@ -7,7 +7,6 @@ count as a new version of a tensor, so the values are compared too.
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -198,7 +197,7 @@ def _register_counted_hook(self: Tensor, hook: Callable[[Tensor], Any]) -> Any:
         _num_hook_calls += 1
         return hook(gradient)
 
-    frame = inspect.currentframe()
-    caller = frame.f_back.f_globals.get("__name__") if frame and frame.f_back else None
-    is_counted = is_user_module(caller) and not self.is_leaf
+    owner = getattr(getattr(hook, "func", hook), "__module__", None)
+    is_operator = owner in ("torch", "torch.nn.functional")  # as in `partial(torch.clamp, ...)`
+    is_counted = (is_operator or is_user_module(owner)) and not self.is_leaf
     return _register_hook(self, counted if is_counted else hook)  # type: ignore[no-untyped-call]
