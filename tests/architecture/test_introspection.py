@@ -45,6 +45,7 @@ USERS = {
         "training.state_guard",
     },
     "frames": {
+        "cluster.workspaces.startup.sitecustomize",
         "scripts.adapters.accelerate_loop",
         "scripts.adapters.launcher",
         "scripts.adapters.unsupported",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import posixpath
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,7 +29,7 @@ from coterie.deploy.cluster_job import count_agents
 from coterie.deploy.kubernetes.conventions import CODE, DATA, MODELS, RUNS
 from coterie.deploy.kubernetes.environment import find_environment
 from coterie.deploy.kubernetes.generate import generate
-from coterie.deploy.kubernetes.image import Image, other_files
+from coterie.deploy.kubernetes.image import BuildContext, Image, other_files
 from coterie.deploy.kubernetes.mounts import MAX_DATA_BYTES
 from coterie.deploy.kubernetes.placement import parse_node_selector, parse_toleration
 from coterie.deploy.kubernetes.serving import Serving
@@ -104,16 +104,7 @@ def write_deployment(
     sources |= read_sources(job.model_copy(update={"root": root})) if job else {}
     data: dict[str, bytes] = {}
     if isinstance(work, Training) and work.job.script:
-        project = _project_folder(Path(root), options)
-        inner = Path(root).relative_to(project).as_posix()
-        sources = {posixpath.normpath(f"{inner}/{name}"): text for name, text in sources.items()}
-        # A script may add the working folder to its import path.
-        sources |= read_modules(project, [n.removesuffix(".py").replace("/", ".") for n in sources])
-        in_pod = posixpath.normpath(f"{CODE}/{inner}")
-        if project != Path.cwd().resolve():
-            _check_arguments(work.job, project)
-        work = replace(work, root=in_pod)
-        root = str(project)
+        work, root, sources = _in_project(work, Path(root), sources, options)
     elif isinstance(work, Training) and options.code == "files":
         try:
             data = _read_data(work.job)
@@ -124,25 +115,12 @@ def write_deployment(
                 raise JobError(f"{error}. {OWN_IMAGE}") from None
     if isinstance(work, Training) and options.code == "files" and sources and not has_chosen_code:
         known = [Path(source), out, options.runs, *(Path(root, n) for n in (*sources, *data))]
-        named = [name for name in _named_files(work.job, Path(root)) if name not in sources]
-        others = (n for n in other_files(Path(root), known) if not _is_job_file(Path(root, n)))
-        lacking = join_some([*dict.fromkeys([*named, *others])], ", ")
-        if lacking and options.image:  # The instructions push that image, which needs consent.
-            raise JobError(
-                f"The pods would lack {lacking}. Pass --code image to copy the folder into the "
-                "image, or --code files if your code reads none of that."
-            )
-        if lacking:
+        if _needs_image(work.job, Path(root), known, sources, bool(options.image)):
             options, data = replace(options, code="image"), {}
     if options.code == "image":
         contexts.append(code_context(Path(root).resolve(), out.resolve(), options.runs.resolve()))
-        links = [str(path) for path in contexts[-1].omitted_links if path.exists()]
-        if links and not has_data:
-            raise JobError(
-                f"The image would lack the links {join_some(links, ', ')}, which lead out of your "
-                "code. Replace them with copies, mount their data with --data, or pass --data "
-                "image if the pods do not need them."
-            )
+        if not has_data:
+            _check_links(contexts[-1])
     name = to_name(options.name or name) + "-serve" * isinstance(work, Serving)
     image_name = options.image or f"localhost/{name if contexts else 'coterie'}:{__version__}"
     settings = _settings(replace(options, name=name, image=image_name), {**sources, **data}, needs)
@@ -156,6 +134,48 @@ def write_deployment(
         return files
 
     return write_folder(out, make_files, guests, options.force)
+
+
+def _in_project(
+    work: Training, root: Path, sources: Mapping[str, str], options: KubernetesOptions
+) -> tuple[Training, str, dict[str, str]]:
+    """Return a script's training, folder and sources for pods that hold its whole project."""
+    project = _project_folder(root, options)
+    inner = root.relative_to(project).as_posix()
+    moved = {posixpath.normpath(f"{inner}/{name}"): text for name, text in sources.items()}
+    # A script may add the working folder to its import path.
+    moved |= read_modules(project, [name.removesuffix(".py").replace("/", ".") for name in moved])
+    if project != Path.cwd().resolve():
+        _check_arguments(work.job, project)
+    return replace(work, root=posixpath.normpath(f"{CODE}/{inner}")), str(project), moved
+
+
+def _needs_image(
+    job: Job, root: Path, known: Sequence[Path], sources: Collection[str], is_pushed: bool
+) -> bool:
+    """Return whether the job's folder has possible inputs that a ConfigMap would lack.
+
+    Raises JobError instead if the image `is_pushed` to a registry, because that needs consent.
+    """
+    named = [name for name in _named_files(job, root) if name not in sources]
+    others = (name for name in other_files(root, known) if not _is_job_file(root / name))
+    lacking = join_some([*dict.fromkeys([*named, *others])], ", ")
+    if lacking and is_pushed:
+        raise JobError(
+            f"The pods would lack {lacking}. Pass --code image to copy the folder into the "
+            "image, or --code files if your code reads none of that."
+        )
+    return bool(lacking)
+
+
+def _check_links(code: BuildContext) -> None:
+    """Raise JobError if the image would lack the targets of links in the user's code."""
+    if links := [str(path) for path in code.omitted_links if path.exists()]:
+        raise JobError(
+            f"The image would lack the links {join_some(links, ', ')}, which lead out of your "
+            "code. Replace them with copies, mount their data with --data, or pass --data "
+            "image if the pods do not need them."
+        )
 
 
 def _settings(

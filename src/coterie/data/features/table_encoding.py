@@ -182,7 +182,9 @@ def note_unknown_ids(name: str, num_unknown: int, num_rows: int, example: str) -
 
 
 def _is_out_of_range(values_S: NDArray[Any], column: ColumnSpec) -> NDArray[Any]:
-    low, *_, high = column.bins or column.years or ()
+    edges = column.bins or column.years
+    assert edges
+    low, high = edges[0], edges[-1]
     below = above = RANGE_MARGIN * (high - low)
     if column.years:  # New data is usually later, so a trend that ends there matters at once.
         values_S = as_years(values_S)
