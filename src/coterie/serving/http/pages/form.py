@@ -142,8 +142,7 @@ def _read_values(values: Values, model: Any) -> tuple[Arrays, list[str]]:
     if columns := table_columns(model):
         return read_columns(record, columns)
     if first.content == "record":
-        cells, notes = record_cells(record)
-        return {first.name: cells}, notes
+        return {first.name: record_cells(record)}, []
     if not _may_read_pairs(model):
         return {spec.name: _read_tensor(values[spec.name], spec) for spec in model.inputs}, []
     if values[TEXT_PAIR].strip() or len(first.shape) > 1:

@@ -67,7 +67,7 @@ def _tables_of_sample(
 ) -> list[Table]:
     """Give each value its own table, unless it fits into a cell of the first one."""
     cells: Prediction = {}
-    tables = []
+    tables: list[Table] = []
     for name, value in row.items():
         if isinstance(value, dict):
             tables += _top_classes(name, value)
