@@ -150,4 +150,4 @@ def test_a_column_is_named_with_the_line_of_a_number_far_outside_its_bins():
         return unfamiliar_values(cells, read_columns(cells, SPEC.columns)[0], SPEC.columns)
 
     assert notes(-1, "?", 62) == []
-    assert "age has a value in line 3 that is outside the range" in notes(5, 900)[0]
+    assert "age has 900 in line 3, which is outside the range" in notes(5, 900)[0]

@@ -165,7 +165,8 @@ class PoolLoop:
             return None
         if not report.is_own:
             access = access.model_copy(update={"own_token": ""})
-        paths = {"folder": submission.folder, "root": submission.root} if report.is_own else {}
+        paths = {"folder": submission.folder, "root": submission.root}
+        paths["run_folder"] = str(submission.run_path)
         return Assignment(
             device=report.state.name,
             run_id=entry.run_id,
@@ -176,7 +177,7 @@ class PoolLoop:
             is_script=submission.is_script,
             workspace=access,
             num_devices=submission.min_devices if submission.is_command else 1,
-            **paths,
+            **(paths if report.is_own else {}),
         )
 
     def _working_for(self, report: Report) -> Start | None:

@@ -197,11 +197,12 @@ def _note_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -
     notes = []
     for column in (each for each in columns if each.bins or each.years):
         if len(rows := np.flatnonzero(_is_out_of_range(raw[column.name], column))):
-            found = f"{table.row_word} {table.line_numbers[int(rows[0])]}"
+            value = "a date" if column.years else f"{raw[column.name][rows[0]]:.12g}"
+            found = f"{value} in {table.row_word} {table.line_numbers[int(rows[0])]}"
             remedy = " For a time series, train with --forecast." if column.years else ""
             notes.append(
-                f"The column {column.name} has a value in {found} that is outside the range of "
-                f"the training data. The model does not extrapolate.{remedy}"
+                f"The column {column.name} has {found}, which is outside the range of the "
+                f"training data. The model does not extrapolate.{remedy}"
             )
     for column in filter(_lists_ids, columns):
         indices_S = category_indices(raw[column.name], column.categories or ())

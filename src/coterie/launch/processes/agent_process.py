@@ -8,7 +8,7 @@ import os
 import sys
 import tempfile
 from collections.abc import Callable
-from contextlib import closing, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
@@ -565,6 +565,15 @@ def _receive_files(client: ControlClient, num_files: int) -> dict[str, bytes]:
     return assembly.files
 
 
+def _split_of_pool_job(job: Job) -> AbstractContextManager[None]:
+    """Hold out what the run's record says. The run's own children inherit that from the run."""
+    if not (run_folder := os.environ.get(OWN_MACHINE_VARIABLE)):
+        return nullcontext()
+    from coterie.launch.start.earlier_split import joining_split
+
+    return joining_split(job, Path(run_folder))
+
+
 def _build_learner(job: Job) -> ModelLearner:
     check_memory_limit(job, own_limit_bytes())
     if is_remote_agent():  # The first machine may still be reading the data that comes next.
@@ -572,7 +581,7 @@ def _build_learner(job: Job) -> ModelLearner:
             import_workload(workload_of(job)[0])
     with repeatable(job.deterministic):  # cuBLAS reads its setting at the first step
         # The seed makes all agents split their data alike.
-        with seeded_rng(job.seed % 2**64), collecting_loaded() as loaded:
+        with seeded_rng(job.seed % 2**64), collecting_loaded() as loaded, _split_of_pool_job(job):
             setup = setup_from_job(job, best_device())
         if job.may_span_machines:
             # If the run shares its data, each joined machine compares its copy with the source's.

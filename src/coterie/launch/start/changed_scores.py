@@ -14,6 +14,7 @@ from typing import Any
 
 from coterie.config.fields import CallableRef, JobSection
 from coterie.config.hub_specs import DetectionSpec
+from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job, parse_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
@@ -202,6 +203,8 @@ def _settings(value: Any, key: str, job: Job) -> Iterator[tuple[str, Any]]:
             keys = dict(value)
             if keys.get("group_by") is None:  # The run stays comparable to those without this key.
                 skipped.add("group_by")
+            if isinstance(value, ImagesSpec) and value.encoding is None:
+                skipped.add("encoding")
             with suppress(JobError, OSError):  # The run reports files that cannot be read.
                 data = DataSource.of(keys.get("test") or keys["train"], job.root)
                 if isinstance(value, DetectionSpec):

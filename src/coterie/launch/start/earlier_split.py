@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stderr, suppress
+from contextlib import AbstractContextManager, contextmanager, redirect_stderr, suppress
 from pathlib import Path
 
 from coterie.config.job import Job, load_run_job
@@ -105,6 +105,11 @@ def recording_split(job: Job, run: Path, earlier: SplitRecord | None) -> Iterato
             elif _has_split(job):
                 path.unlink(missing_ok=True)
         raise
+
+
+def joining_split(job: Job, run: Path) -> AbstractContextManager[None]:
+    """Let a process that the run has not started follow and extend the run's record."""
+    return recording_in(run / SPLIT_FILE if _has_split(job) else None)
 
 
 def _has_split(job: Job) -> bool:

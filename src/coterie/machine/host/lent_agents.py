@@ -25,7 +25,8 @@ from coterie.machine.processes.parent_process import ProcessWatchdog
 from coterie.machine.processes.signals import send_signal
 
 LOAN_VARIABLE = "COTERIE_LOAN"
-OWN_MACHINE_VARIABLE = "COTERIE_ON_POOL_MACHINE"  # Such an agent reads the data itself.
+# This names the run folder for an agent on the pool's own machine, which reads the data itself.
+OWN_MACHINE_VARIABLE = "COTERIE_ON_POOL_MACHINE"
 UMASK_VARIABLE = "COTERIE_UMASK"  # of the submitter
 OWNER_DEADLINE_S = 5.0  # for an agent to save when the machine's owner wants its device
 CLEAN_UP_S = 1.0  # for the processes that an agent leaves behind

@@ -525,7 +525,7 @@ class StayingMachine:
             folder = assignment.folder or folder
             arguments += [f"--root={assignment.root or folder}", "--allow=*"]
         variables = {**environment_for(devices), RELAUNCH_KEY_VARIABLE: assignment.key}
-        variables |= {OWN_MACHINE_VARIABLE: "1"} if self._is_own else {}
+        variables |= {OWN_MACHINE_VARIABLE: assignment.run_folder} if self._is_own else {}
         title = f"the job {assignment.job} as {name}"
         log = self._folder / f"agent-{self._devices.index(device)}.log"
         server = self._servers.get(assignment.is_language_model)

@@ -56,12 +56,12 @@ def test_agents_with_different_data_end_the_run_before_it_trains(harness):
     assert not h.messages_of(messages.Block)
 
 
-@pytest.mark.parametrize(("selection", "num_warnings"), [(1, 0), (2, 1)])
-def test_a_resume_on_other_data_is_reported(harness, selection, num_warnings):
+@pytest.mark.parametrize(("selection", "is_refused"), [(1, False), (2, True)])
+def test_a_resume_on_other_data_is_refused(harness, selection, is_refused):
     h = harness(1, **SCRIPT_JOB)
     h.num_script_epochs = 1
     connect_with(h, "a", 1)
     h.run_to_end()
     resumed = harness(1, ResumeState({}, h.checkpoints[-1].meta), **SCRIPT_JOB)
     connect_with(resumed, "a", selection)
-    assert len(resumed.events_of("warning")) == num_warnings
+    assert ("data differs" in resumed.run.failure) == is_refused

@@ -62,3 +62,4 @@ class Assignment(BaseModel):
     # Only the pool's own machine receives and follows these paths.
     folder: str = ""  # the working folder
     root: str = ""  # the folder of the job's code
+    run_folder: str = ""
