@@ -85,3 +85,7 @@ def test_a_long_gap_leaves_the_last_value():
 )
 def test_real_extremes_are_kept(values):
     assert not any(len(each.isolated_at) for each in find_outliers(values, 129, spec(30)))
+
+
+def test_the_first_weekly_peak_is_no_outlier():
+    assert [*find_outliers(200 + NOISE + 100 * (N % 7 == 5), 0, spec(64, season=7))] == []

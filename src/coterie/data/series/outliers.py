@@ -66,10 +66,12 @@ def find_outliers(
             if 0 <= other < len(values_T) and (difference := abs(values_T[other] - value)) < widest:
                 is_alike = difference < MAX_DIFFERENCE * abs(value - middle_O[places])
                 places = places[~(reads(places, other) & is_alike)]
-        if len(places):
-            season = spec.seasons[0]
-            has_other_cycle = reads(places, step - season) | reads(places, step + season)
-            isolated = places[has_returned_O[places] & has_other_cycle]
+        season = spec.seasons[0]
+        has_other_cycle = reads(places, step - season) | reads(places, step + season)
+        isolated = places[has_returned_O[places] & has_other_cycle]
+        # The first seasonal peak of a series is extreme only until the second one explains it.
+        last_origin = min(step + spec.context, len(values_T)) - 1
+        if len(isolated) or last_origin in origins_O[places]:
             yield Outlier(int(start + step), start + origins_O[isolated])
 
 
