@@ -135,7 +135,9 @@ def test_a_reply_without_an_answer_is_not_sent_to_the_model(model, page, show, h
     page.wait_for_selector("summary:visible")
     interrupt(page)
     assert page.locator("article").first.inner_text() == "Which city?"
-    assert "left out of the conversation" in page.text_content(".assistant small")
+    cause, consequence = page.text_content(".assistant small").split(" · ")
+    assert cause == ("Stopped" if interrupt is stop else "Interrupted by a reload")
+    assert "left out of the conversation" in consequence
     may_continue.set()
     assert send(page, "Hi") == ["Hi"]
 

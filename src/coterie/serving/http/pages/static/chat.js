@@ -8,10 +8,12 @@ import { readSettings, showModels } from "./settings.js";
 import { store, stored } from "./storage.js";
 
 const NO_ANSWER = "Without an answer, this turn is left out of the conversation.";
+const RELOADED = "Interrupted by a reload";
 const box = byId("message");
 // Each message of the user is followed by its reply, which has `isOpen` while it is generated.
 const history = stored.history ?? [];
 let running = null;
+let isLeaving = false;
 
 const save = () => store({ history, draft: box.value });
 
@@ -43,12 +45,13 @@ async function send(text, signal) {
   history.push({ role: "user", content: text }, reply);
   history.slice(-2).forEach(showMessage);
   box.value = "";
+  isLeaving = false;
   save();
   try {
     for await (const grown of replies) showMessage(Object.assign(reply, grown));
     closeTurn();
   } catch (error) {
-    closeTurn(signal.aborted ? "Stopped" : "Interrupted by an error");
+    closeTurn(signal.aborted ? "Stopped" : isLeaving ? RELOADED : "Interrupted by an error");
     if (error.code === "context_length_exceeded" && history.length) error.message += " Or start a new chat.";
     throw error;
   }
@@ -79,10 +82,12 @@ box.onkeydown = (event) => {
   byId("form").requestSubmit();
 };
 box.oninput = save;
+// A browser that leaves the page ends its requests as if the network had failed.
+addEventListener("beforeunload", () => (isLeaving = true));
 // This keeps the part of a reply that has arrived, without saving after every token.
 addEventListener("pagehide", save);
 
 box.value = stored.draft ?? box.value;
 history.forEach(showMessage);
-closeTurn("Interrupted by a reload");
+closeTurn(RELOADED);
 openPage(showModels);
