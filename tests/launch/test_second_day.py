@@ -224,6 +224,28 @@ def test_a_script_resumes_with_its_new_rate(first, decay):
     assert before - weight(run) == sum(rates)
 
 
+STOP = """
+    from pathlib import Path
+    from coterie.runs.folder.requests import send_request
+    send_request(Path("runs/mine"), "stop")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("secret", "hint"), [("", "run --resume --name mine script.py 0.5"), ("--token=abc", "train ")]
+)
+def test_the_printed_command_resumes_an_interrupted_script(secret, hint):
+    Path("script.py").write_text(SCRIPT + STOP)
+    output = coterie(f"run --name mine script.py 0.5 1000000 {secret}", exit_code=130).output
+    command = output.partition("to resume: coterie ")[2].splitlines()[0]
+    assert command.startswith(hint)
+    output = coterie(command, exit_code=130).output
+    assert "resumed from step" in output
+    assert [*Path("runs").iterdir()] == [Path("runs/mine")]
+    assert f"to resume: coterie {command}\n" in output
+
+
 @pytest.mark.parametrize(
     "agents", [pytest.param(1, marks=pytest.mark.smoke), pytest.param(2, marks=pytest.mark.slow)]
 )

@@ -95,7 +95,7 @@ for command in (
     *(jobs.wait, jobs.cancel, jobs.priority, trials.trials, jobs.stop, jobs.resume),
 ):
     app.command(cls=Command)(command)
-app.command(cls=Command, context_settings=train.RUN_SETTINGS)(train.run)
+app.command(cls=train.RunCommand, context_settings=train.RUN_SETTINGS)(train.run)
 app.command(cls=submit.SubmitCommand, context_settings=train.RUN_SETTINGS)(submit.submit)
 app.command(cls=train.UpCommand, context_settings=train.UP_SETTINGS)(train.up)
 app.add_typer(pool.app, name="pool")

@@ -1,4 +1,4 @@
-"""Gives everything after a script to that script, although `coterie up` also takes a job file."""
+"""Reads the command lines of `run` and `up`, which give everything after a script to it."""
 
 from __future__ import annotations
 
@@ -11,6 +11,15 @@ import typer
 from coterie.cli.help_screen import Command
 
 COMMON_IN_SCRIPTS = frozenset({"--epochs", "--seed"})  # Libraries often define these for them.
+TYPED_WORDS = "coterie.typed_words"  # a key of the context's `meta`
+
+
+class RunCommand(Command):
+    """Keeps its arguments as they were typed, because the command that resumes repeats them."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        ctx.meta[TYPED_WORDS] = [*args]
+        return super().parse_args(ctx, args)
 
 
 class UpCommand(Command):

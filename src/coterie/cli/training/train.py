@@ -6,7 +6,7 @@ import gc
 import os
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from functools import partial
@@ -37,6 +37,8 @@ from coterie.cli.output import (
 )
 from coterie.cli.training.data_options import DataOptions
 from coterie.cli.training.ray_options import RayOptions
+from coterie.cli.training.script_arguments import TYPED_WORDS
+from coterie.cli.training.script_arguments import RunCommand as RunCommand
 from coterie.cli.training.script_arguments import UpCommand as UpCommand
 from coterie.errors import JobError
 from coterie.launch.display.joining import (
@@ -381,10 +383,11 @@ def run_job(
     write_output: WriteOutput,
     finish: Callable[[Path], Mapping[str, Any]] | None = None,
     invite: bool | None = False,
+    own_resume: Callable[[Path], str] | None = None,
 ) -> None:
     """Run a job, or resume it from `resume_path`, as `launch_and_exit` does."""
     options = {"runs": runs, "resume": resume_path}
-    launch_and_exit(job, options, screen, write_output, finish, invite)
+    launch_and_exit(job, options, screen, write_output, finish, invite, own_resume)
 
 
 def launch_and_exit(
@@ -394,6 +397,7 @@ def launch_and_exit(
     write_output: WriteOutput,
     finish: Callable[[Path], Mapping[str, Any]] | None,
     invite: bool | None,
+    own_resume: Callable[[Path], str] | None = None,
 ) -> None:
     """Run a job, show its events, and exit with its exit code.
 
@@ -403,7 +407,8 @@ def launch_and_exit(
 
     After a successful run, `finish` receives its folder and returns more fields for the summary.
     By default, a fine-tuning shows the comparison that its log holds. `options` are for `launch`.
-    `invite` is None if the user has not decided about other machines.
+    `invite` is None if the user has not decided about other machines. `own_resume` returns a more
+    familiar command that resumes a run folder, or "" if there is none.
     """
     from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 
@@ -419,10 +424,10 @@ def launch_and_exit(
         with screen as shown, showing_how_to_join(job, invites, shown, write_output) as show:
             result = launch(job, show=show, **options)
     _, traceback_text = split_traceback(str(result.summary.get("error", "")))
-    if result.exit_code == EXIT_INTERRUPTED or traceback_text:
-        command = result.resume_command
-        if command:
-            write_output(None, [f"to resume: {command}"])
+    is_unfinished = result.exit_code == EXIT_INTERRUPTED or traceback_text
+    if is_unfinished and (command := result.resume_command):
+        own = own_resume(result.folder) if own_resume else ""
+        write_output(None, [f"to resume: {own or command}"])
     if finish is None and getattr(job.task, "kind", None) == "language_model":
         from coterie.launch.finetuning import show_logged_comparison
 
@@ -456,6 +461,7 @@ class ScriptRunOptions(ScriptOptions):
 
 @expand_options(ScriptRunOptions)
 def run(
+    context: typer.Context,
     words: Annotated[
         list[str],
         typer.Argument(
@@ -489,6 +495,8 @@ def run(
             options.reject_run_options()
             raise typer.Exit(run_instead([sys.executable, *words], os.environ))
         job = options.settings().with_invitation(options.with_keys(job), overrides)
+        typed = context.meta[TYPED_WORDS]
+        own_resume = partial(_script_resume_command, job, Path(words[0]), runs, options, typed)
         job, resume_path = choose_run(job, Path(words[0]), runs, options, write_output)
         job = options.settings().with_earlier_invitation(job, resume_path, overrides)
         if resume_path is None:
@@ -496,7 +504,24 @@ def run(
 
             job = with_named_files(job, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
-        run_job(job, runs, resume_path, screen, write_output, invite=options.invite)
+        run_job(job, runs, resume_path, screen, write_output, None, options.invite, own_resume)
+
+
+def _script_resume_command(
+    job: Job, script: Path, runs: Path, options: StartOptions, typed: list[str], folder: Path
+) -> str:
+    """Return the typed command with `--resume`, or "" unless that resumes the run in `folder`."""
+    from coterie.config.hidden_secrets import HIDDEN
+    from coterie.monitor.settings import flatten_job
+    from coterie.runs.folder.job_runs import JobRuns
+
+    has_secret = HIDDEN in str(flatten_job({"script": {"args": typed}}))  # Output is often logged.
+    if has_secret or options.resume_from or options.start_from or options.continues:
+        return ""
+    with suppress(JobError):
+        if JobRuns(job, script, runs).to_resume().resolve() == folder.resolve():
+            return shell_words("coterie", "run", *([] if options.resume else ["--resume"]), *typed)
+    return ""
 
 
 @dataclass(frozen=True)
