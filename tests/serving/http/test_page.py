@@ -126,9 +126,12 @@ def test_the_server_judges_each_cell(folder, page, show):
     assert "'nures'" in page.text_content("#result p")
     assert not is_too_wide(page)
     fill(page, weight="abc")
-    assert "'abc'" in refusal(page)
+    assert refusal(page) == (
+        "The field weight has 'abc', where a number is needed. "
+        "Correct the value, or leave it empty."
+    )
     fill(page, weight="80", day="2024-02-30")
-    assert "'2024-02-30'" in refusal(page)
+    assert "The field day has '2024-02-30', where" in refusal(page)
 
 
 @pytest.mark.slow
@@ -141,6 +144,11 @@ def test_a_forecast_takes_a_history_and_shows_the_whole_horizon(folder, page, sh
     page.get_by_label("history").set_input_files("sales.csv")
     assert predict(page) == [wanted]
     assert not is_too_wide(page)
+    num_lines = page.locator("td bdi").evaluate_all(
+        "all => all.map(e => e.getClientRects().length)"
+    )
+    assert {*num_lines} == {1}
+    assert page.locator("#result section").evaluate("e => e.scrollWidth <= e.clientWidth")
     page.click("text=Paste the history instead")
     assert page.text_content("#result") == ""
     # A spreadsheet copies its cells with tabs.

@@ -8,11 +8,13 @@ import re
 import numpy as np
 import pytest
 
+from coterie.config.column_spec import ColumnSpec
 from coterie.data.samples.arrays import TensorSpec
 from coterie.serving.http.access import Access
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.body import BodyReader
 from coterie.serving.http.pages.files import ASSETS, file_response
+from coterie.serving.http.pages.form import _column_field
 from coterie.serving.http.pages.results import MAX_VALUES, NO_PREDICTION
 from coterie.serving.replicas.front import FrontApp
 from tests.support.asgi import SumModel, answer_of, ask
@@ -133,3 +135,14 @@ def test_a_huge_output_says_that_it_is_cut():
 )
 def test_a_timestamp_is_not_called_a_step(version, text):
     assert submit(SumModel(version=version)).json["weights"] == text
+
+
+@pytest.mark.parametrize(
+    ("keys", "hint"),
+    [
+        ({"type": "number", "bins": [0, 1], "decimal": ","}, "number, with a decimal comma"),
+        ({"type": "date", "order": "dmy"}, "date, day first"),
+    ],
+)
+def test_a_field_says_how_its_value_is_written(keys, hint):
+    assert _column_field(ColumnSpec(name="a", **keys)).hint == hint

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from coterie.config.column_spec import ColumnSpec
 from coterie.config.text_encoding import as_unicode, parse_text
+from coterie.data.features.column_dates import ORDER_NAMES
 from coterie.data.features.table_encoding import known_values, read_columns, record_cells
 from coterie.data.files.pieces import Piece
 from coterie.data.samples.arrays import TensorSpec, as_objects, fit_array
@@ -92,6 +93,10 @@ def _column_field(column: ColumnSpec) -> Field:
     if column.kind == "text":
         return Field(column.name, "text")
     hint = f"{column.kind} in {column.unit}" if column.unit else column.kind
+    if column.decimal == ",":
+        hint += ", with a decimal comma"
+    if column.order:
+        hint += f", {ORDER_NAMES[column.order]}"
     return Field(column.name, "cell", hint, column.categories or ())
 
 
@@ -140,7 +145,11 @@ def _read_values(values: Values, model: Any) -> tuple[Arrays, list[str]]:
     # Unlike JSON, this table has no fixed decimal mark, so its cells mean what they do in CSV.
     record = CsvTable((*values,), [(*values.values(),)], [1], row_word="record")
     if columns := table_columns(model):
-        return read_columns(record, columns)
+        try:
+            inputs, notes = read_columns(record, columns)
+        except JobError as error:
+            raise JobError(_about_fields(str(error))) from None
+        return inputs, [*map(_about_fields, notes)]
     if first.content == "record":
         return {first.name: record_cells(record)}, []
     if not _may_read_pairs(model):
@@ -148,6 +157,15 @@ def _read_values(values: Values, model: Any) -> tuple[Arrays, list[str]]:
     if values[TEXT_PAIR].strip() or len(first.shape) > 1:
         return {name: _one_sample(name, text) for name, text in values.items()}, []
     return {first.name: _one_sample(TEXT, values[TEXT])}, []
+
+
+def _about_fields(message: str) -> str:
+    """Reword a message of the table's readers for a form, which has no rows or columns."""
+    message = message.replace(" in record 1", "").replace("remove its row", "leave it empty")
+    message = re.sub(
+        r"^The table has (.*), column (.*?), where", r"The field \2 has \1, where", message
+    )
+    return re.sub(r"\b([Tt]he) column\b", r"\1 field", message)
 
 
 def _one_sample(name: str, value: str | bytes) -> NDArray[Any]:

@@ -2,6 +2,8 @@
 
 import { element } from "./dom.js";
 
+const WORD = /^[!-~]{1,32}$/; // A date or a number must not wrap at a hyphen.
+
 function tableOf({ title, columns, rows, bars }) {
   const section = element("section", { tabIndex: 0 }, ...(title ? [element("h2", {}, title)] : []));
   if (!rows.length) {
@@ -10,7 +12,7 @@ function tableOf({ title, columns, rows, bars }) {
   }
   const table = element("table", {}, element("tr", {}, ...columns.map((name) => element("th", {}, name))));
   rows.forEach((cells, index) => {
-    const row = element("tr", {}, ...cells.map((cell) => element("td", {}, element("bdi", {}, cell))));
+    const row = element("tr", {}, ...cells.map((cell) => element("td", {}, element("bdi", { className: WORD.test(cell) ? "word" : "" }, cell))));
     if (bars.length) row.append(element("td", {}, element("meter", { value: bars[index], ariaHidden: true })));
     table.append(row);
   });
