@@ -1,6 +1,7 @@
 """The exceptions that Coterie raises. Each message names the problem and the remedy."""
 
 import json
+import re
 
 EXIT_FAILED = 1  # exit code of a process that may be started again
 EXIT_REFUSED = 2  # exit code of one that would be refused again
@@ -93,3 +94,12 @@ def format_size(num_bytes: float, unit: str) -> str:
     """
     size = num_bytes / {"kB": 1e3, "MB": 1e6, "GB": 1e9}[unit]
     return f"{size:,.0f} {unit}" if size >= 100 else f"{size:.3g} {unit}"
+
+
+def for_queued_job(remedy: str) -> str:
+    """Replace the advice to resume after a fix, since a queued job would run its frozen code again.
+
+    >>> for_queued_job("Correct the function, and resume the run.")
+    'Correct the function, and submit the job again.'
+    """
+    return re.sub(r"\b(and|then) resume( the run)?(?=\.?$)", r"\1 submit the job again", remedy)

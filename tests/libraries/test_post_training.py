@@ -210,6 +210,15 @@ def test_the_loss_corrects_for_lag_and_a_stuck_generator_stalls_nobody(root, thr
 
 
 @pytest.mark.slow
+def test_a_queued_job_is_not_told_to_resume_its_frozen_reward(root, threads):
+    task, broken = {"grpo": GRPO | {"rewards": ["rewards.py:fragile"]}}, root / "rewards.py.broken"
+    broken.touch()
+    failed = train(root, task, agents={"local": 1, "in_pool": True})
+    broken.unlink()
+    assert "Correct the function, and submit the job again." in failed.summary["error"]
+
+
+@pytest.mark.slow
 def test_a_reward_that_raises_stops_the_run_so_that_it_can_be_resumed(root, threads):
     task, broken = {"grpo": GRPO | {"rewards": ["rewards.py:fragile"]}}, root / "rewards.py.broken"
     broken.touch()

@@ -110,6 +110,12 @@ def test_a_resumed_run_sends_the_checkpoint_files(harness):
     assert assembly.files == files
 
 
+def test_a_resumed_run_that_ends_before_it_trains_reports_the_saved_steps(harness):
+    h = harness(2, resume=ResumeState({}, META | {"num_epochs": 2}), until=ENDLESS)
+    summary = h.coordinator.summary()
+    assert (summary.steps, summary.epochs) == (7, 2)
+
+
 def test_a_resumed_run_uses_the_remaining_samples(harness):
     h = harness(2, resume=ResumeState({}, META), until={"epochs": 1.0}).connect().run_to_end()
     assert h.messages_of(messages.Block)[0].first_round == 8

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import re
-
 from coterie.cluster.transport.control.messages import OUT_OF_MEMORY, CodeRaised
 from coterie.config.job import Job
+from coterie.errors import for_queued_job
 
 
 def failure_text(job: Job, agents: str, raised: CodeRaised) -> str:
@@ -15,8 +14,8 @@ def failure_text(job: Job, agents: str, raised: CodeRaised) -> str:
         advice = own_advice or _batch_advice(job, raised.fitting_fraction)
         return f"Memory ran out on {agents}. {advice}"
     remedy = raised.remedy.rstrip(".") or "Fix the error, then resume the run"
-    if job.agents.in_pool:  # A resumed job would run its frozen code again.
-        remedy = re.sub(r"then resume( the run)?$", "then submit the job again", remedy)
+    if job.agents.in_pool:
+        remedy = for_queued_job(remedy)
     return f"{agents}: {raised.reason.rstrip('.')}. {remedy[0].upper()}{remedy[1:]}."
 
 

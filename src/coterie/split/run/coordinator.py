@@ -19,7 +19,7 @@ from coterie.cluster.offers.offer import RunOffer
 from coterie.cluster.workers.connected import StageFailed, Workers
 from coterie.cluster.workers.open_workers import WorkerSettings, workers_on_host
 from coterie.config.job import Job, load_job
-from coterie.errors import CoterieError, JobError
+from coterie.errors import CoterieError, JobError, for_queued_job
 from coterie.llm.post_training.user_process import RewardError
 from coterie.rounds.coordinator.progress_watch import ProgressWatch
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -142,6 +142,8 @@ class _Coordinator:
         text, traceback = (
             split_traceback(str(error)) if isinstance(error, RewardError) else (str(error), "")
         )
+        if isinstance(error, RewardError) and self._job.agents.in_pool:
+            text = for_queued_job(text)
         if isinstance(error, StageFailed) and error.is_out_of_memory:
             text = (
                 f"{error.name} ran out of memory, even with recomputation and one sample at a "

@@ -99,6 +99,9 @@ def summary(run: Run) -> events.Summary:
     metrics = run.results.scores.metrics if run.results.scores else {}
     decision = _all_agents_decision(run.planning, run.num_agents)
     pauses = [seconds for pause in run.progress.recovery_pauses for seconds in pause.values()]
+    ledger = run.progress.ledger
+    # The ledger of a resumed run is empty until an agent has built the task.
+    saved = run.resume.meta if run.resume and not ledger.num_train else {}
     return events.Summary(
         accuracy=metrics.get("accuracy"),
         metrics=metrics,
@@ -114,8 +117,8 @@ def summary(run: Run) -> events.Summary:
         strategy=decision.chosen.strategy if decision else None,
         reasons=list(decision.reasons) if decision else [],
         seconds=run.now_s - run.started_s + run.elapsed_before_s,
-        steps=run.progress.ledger.num_steps,
-        epochs=run.progress.ledger.num_epochs,
+        steps=saved.get("num_steps", ledger.num_steps),
+        epochs=saved.get("num_epochs", ledger.num_epochs),
     )
 
 
