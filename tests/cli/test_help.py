@@ -21,8 +21,8 @@ def walk(command, name=""):
 COMMANDS = dict(walk(typer.main.get_command(app)))
 
 
-def screen(command_line):
-    result = CliRunner().invoke(app, command_line, env={"COLUMNS": "80"}, prog_name="coterie")
+def screen(command_line, width=80):
+    result = CliRunner().invoke(app, command_line, env={"COLUMNS": str(width)}, prog_name="coterie")
     assert result.exit_code == 0
     return result.stdout
 
@@ -90,3 +90,14 @@ def test_options_that_the_help_omits_are_suggested_and_completed():
 
 def test_a_queued_command_shows_its_whole_help():
     assert "--strategy" in listed_options(screen("submit train --help-all"))
+
+
+def test_a_narrow_terminal_shows_the_same_words():
+    narrow, wide = (screen("train --help-all", width) for width in (40, 200))
+    assert sorted(narrow.split()) == sorted(wide.split())
+
+
+def test_names_after_runs_lead_to_the_commands_that_compare_runs():
+    result = CliRunner().invoke(app, "runs first second", env={"COLUMNS": "300"})
+    assert result.exit_code == 2
+    assert re.search(r"(?s)coterie.plot.*coterie.evaluate", result.stderr)

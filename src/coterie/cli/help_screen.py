@@ -26,6 +26,7 @@ from coterie.cli.option_groups import SYNONYMS
 
 ARGUMENTS = "Arguments"
 MAX_TERM_COLUMNS = 31  # The two forms of a switch must fit on one line.
+MIN_DESCRIPTION_COLUMNS = 28  # With less room, a description goes below its term.
 Rows = list[tuple[str, str]]  # what users type, and its description in Markdown
 
 
@@ -186,14 +187,22 @@ def _print_help(ctx: Any, shows_all: bool = False) -> None:
 
 def _print_sections(console: Any, sections: dict[str, Rows]) -> None:
     from rich.markdown import Markdown
+    from rich.padding import Padding
     from rich.table import Table
     from rich.text import Text
 
     width = max((len(term) for rows in sections.values() for term, _ in rows), default=0)
+    width = min(width, MAX_TERM_COLUMNS)
     for title, rows in sections.items():
+        console.print(Text(f"\n{title}:", style="bold"))
+        if console.width - width < MIN_DESCRIPTION_COLUMNS:
+            for term, description in rows:
+                console.print(Text(f" {term}", style="bold cyan"))
+                console.print(Padding.indent(Markdown(description), 5))
+            continue
         table = Table(box=None, show_header=False)
-        table.add_column(style="bold cyan", width=min(width, MAX_TERM_COLUMNS), overflow="fold")
+        table.add_column(style="bold cyan", width=width, overflow="fold")
         table.add_column(overflow="fold")
         for term, description in rows:
             table.add_row(Text(term), Markdown(description))
-        console.print(Text(f"\n{title}:", style="bold"), table)
+        console.print(table)

@@ -14,6 +14,7 @@ from coterie.pool.decision.eligibility import Site
 from coterie.pool.hosts.records import Host, Hosts
 from coterie.pool.queue import PRIORITIES, Entry, Queue
 from coterie.pool.versions import pool_problem
+from coterie.runs.folder.overview import has_state_of_job
 from coterie.runs.folder.stopping import can_save_script, last_progress
 from coterie.runs.log.event_text import aligned, format_duration, printable
 
@@ -129,13 +130,14 @@ def failure_advice(entry: Entry) -> str:
     return FROZEN if entry.state == "failed" and entry.started_s else ""
 
 
-def active_states(queue: Queue) -> dict[Path, str]:
-    """Return the state of each job that has not ended, by its run folder.
-
-    The log of a job that waits for its next start says only that the run was interrupted.
-    """
-    entries = queue.active() if queue.path.exists() else []
-    return {each.submission.run_path.resolve(): each.shown_state for each in entries}
+def run_states(queue: Queue) -> dict[Path, str]:
+    """Return the states that runs take from their jobs, by run folder. An active job prevails."""
+    entries = queue.entries() if queue.path.exists() else []
+    return {
+        each.submission.run_path.resolve(): each.shown_state
+        for each in sorted(entries, key=lambda each: not each.ended_s)
+        if has_state_of_job(each.submission.run_path, each.state, each.ended_s)
+    }
 
 
 def describe_awaited(devices: Sequence[Row]) -> str:

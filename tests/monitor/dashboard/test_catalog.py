@@ -3,10 +3,15 @@
 import asyncio
 import json
 import os
+import time
+
+import pytest
 
 from coterie.monitor.dashboard.catalog import RunCatalog, WatchedRun
+from coterie.pool.dashboard import DashboardQueue
+from coterie.pool.overview import run_states
 from coterie.runs.folder.run_lock import exclusive_use
-from tests.support.dashboard import append, event, unequal_run
+from tests.support.dashboard import append, event, queue_of, unequal_run
 
 
 def test_runs_of_equal_names_are_told_apart(tmp_path):
@@ -51,3 +56,13 @@ def test_settings_hide_secrets_and_a_damaged_job_file_has_none(tmp_path):
         ["on", "true"],
     ]
     assert settings("a: [") == []
+
+
+@pytest.mark.parametrize(("written_after_s", "state"), [(-1, "cancelled"), (1, "interrupted")])
+def test_a_cancelled_run_is_called_so_until_it_is_resumed(tmp_path, written_after_s, state):
+    queue, ended_s = queue_of(tmp_path, first={}), time.time()
+    queue.update(1, {}, state="cancelled", started_s=1.0, ended_s=ended_s)
+    folder = append(tmp_path / "runs/first", event("run"), event("stopped", reason="interrupted"))
+    os.utime(folder / "events.jsonl", (0, ended_s + written_after_s))
+    [row] = RunCatalog(runs=folder.parent, pool=DashboardQueue(queue)).table()["rows"]
+    assert row["State"] == run_states(queue).get(folder.resolve(), "interrupted") == state

@@ -87,6 +87,15 @@ def test_stop_reaches_the_run_that_it_named_after_going_back(page, url, tmp_path
 
 
 @pytest.mark.slow
+def test_a_phone_shows_the_name_of_a_run_that_has_buttons(page, url, tmp_path):
+    page.set_viewport_size(PHONE)
+    with exclusive_use(job_run(tmp_path / "digits", *unequal_run())):
+        page.goto(f"{url}#token={TOKEN}")
+        see(page, "#actions", "Stop")
+        assert page.locator("#run").bounding_box()["width"] > 150
+
+
+@pytest.mark.slow
 def test_a_script_that_cannot_resume_has_no_save_and_a_stop_can_be_declined(page, url, tmp_path):
     progress = event("progress", 1, steps=5, can_resume=False)
     folder = job_run(tmp_path / "script", event("run"), progress, job=SCRIPT_JOB)

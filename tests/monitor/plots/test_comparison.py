@@ -18,4 +18,5 @@ def test_the_loss_is_the_most_detailed_one_that_all_runs_have():
 
 
 def test_a_missing_curve_is_blank():
+    assert table_lines([SHORT], [])[0].startswith("last values")
     assert table_lines([SHORT, ENDLESS], ["eval/f1"])[-1].split() == ["eval/f1", "0.5", "–"]

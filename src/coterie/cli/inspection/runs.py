@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -22,7 +22,21 @@ from coterie.cli.output import (
 from coterie.errors import CoterieError, JobError
 from coterie.runs.folder.find_run import find_run, is_run
 
-app = typer.Typer(cls=Group, invoke_without_command=True)
+
+class RunsGroup(Group):
+    """Explains how to compare some runs, if their names are given in place of a subcommand."""
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if args[0] not in self.commands and not ctx.resilient_parsing:
+            ctx.fail(
+                "`coterie runs` lists all runs, and takes no names. Compare some runs with "
+                "`coterie plot RUN RUN`, or score them on one file with "
+                "`coterie evaluate RUN RUN FILE`. Delete runs with `coterie runs rm RUN`."
+            )
+        return super().resolve_command(ctx, args)
+
+
+app = typer.Typer(cls=RunsGroup, invoke_without_command=True)
 
 
 @app.callback()
@@ -40,12 +54,12 @@ def list_runs(
     with command_output(as_json) as write_output:
         from coterie.monitor.run_table.facts import RunFacts
         from coterie.monitor.run_table.table import RunTable
-        from coterie.pool.overview import active_states
+        from coterie.pool.overview import run_states
         from coterie.pool.queue import Queue
 
         states = {}
         with suppress(CoterieError):  # The runs can be listed without the queue.
-            states = active_states(Queue())
+            states = run_states(Queue())
         found = {}
         for folder in runs_in(runs):
             with suppress(FileNotFoundError):  # The run has just been deleted.

@@ -31,6 +31,7 @@ from coterie.monitor.run_table.facts import RunFacts
 from coterie.monitor.run_table.table import RunTable
 from coterie.monitor.settings import Settings, compared, differing, read_settings, setting_text
 from coterie.runs.folder.find_run import EVENTS_FILE, runs_in
+from coterie.runs.folder.overview import has_state_of_job
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.log.event_text import printable
 
@@ -102,7 +103,8 @@ class WatchedRun:
 
     def _status(self, name: str, job: Job | None) -> dict[str, Any]:
         digest = self.log.digest
-        state = job["state"] if job and _is_active(job) and self.state != "reading" else self.state
+        job_state = _job_state(job, self.log.folder) if self.state != "reading" else None
+        state = job_state or self.state
         work = self._work()
         has_checkpoint = work is Work.TRAINING and digest.latest.get("stopped", {}).get("resumable")
         can_resume = state in ("interrupted", "failed") and has_checkpoint and job is None
@@ -119,6 +121,11 @@ class WatchedRun:
 
 def _is_active(job: Job | None) -> bool:
     return job is not None and not job["ended_s"]
+
+
+def _job_state(job: Job | None, folder: Path) -> str | None:
+    """Return the state that a run takes from its job, if it takes one."""
+    return job["state"] if job and has_state_of_job(folder, job["state"], job["ended_s"]) else None
 
 
 def _command_argument(folder: Path) -> str:
@@ -222,8 +229,8 @@ class RunCatalog:
                     runs[name] = self._current_facts(folder)
             self._facts = {folders[name]: facts for name, facts in runs.items()}
             jobs = jobs_by_run(self.queue())
-            states = {name: job["state"] for name, job in jobs.items() if _is_active(job)}
-            table = RunTable({name: each.in_state(states.get(name)) for name, each in runs.items()})
+            states = {name: _job_state(jobs.get(name), folders[name]) for name in runs}
+            table = RunTable({name: each.in_state(states[name]) for name, each in runs.items()})
             numbers = {row.name: row.numbers() for row in table.rows}
             return {"rows": table.cells(), "numbers": numbers, "note": table.note}
 

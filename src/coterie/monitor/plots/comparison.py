@@ -125,7 +125,7 @@ def as_dict(runs: Sequence[RunCurves], names: Sequence[str]) -> dict[str, Any]:
 
 def table_lines(runs: Sequence[RunCurves], names: Sequence[str]) -> list[str]:
     """Format the runs' progress and last values, with one column per run."""
-    columns = [["", "steps", "time", *map(shown_name, names)]] + [
+    columns = [["last values", "steps", "time", *map(shown_name, names)]] + [
         [
             run.name,
             f"{run.end.step:,}",

@@ -150,3 +150,16 @@ def _state(folder: Path, events: Sequence[Mapping[str, Any]]) -> str:
     if ends[-1].get("ok"):
         return "done"
     return "interrupted" if text_of(ends[-1], "reason") == INTERRUPTED else "failed"
+
+
+def has_state_of_job(folder: Path, job_state: str, ended_s: float | None) -> bool:
+    """Check whether a run is shown in the state of its queued job, which its log does not know.
+
+    The log of a job that waits or was cancelled says only that the run was interrupted. A log that
+    has changed after the end of the job belongs to a direct resume.
+    """
+    if not ended_s:
+        return True
+    with suppress(OSError):
+        return job_state == "cancelled" and (folder / EVENTS_FILE).stat().st_mtime <= ended_s
+    return False
