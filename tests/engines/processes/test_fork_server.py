@@ -78,6 +78,13 @@ def test_children_have_their_own_seeds_variables_and_files(forks, monkeypatch):
     assert forks.evaluate("os.listdir('/proc/self/fd')") == ["0", "1", "2", "3"]
 
 
+def test_a_module_that_the_server_has_imported_runs_without_a_warning(forks):
+    forks.serve("import json.tool")
+    command = ModuleCommand(["json.tool", "--help"], agent_environment(), forks.log)
+    assert exit_code(command.start(forks.server, subprocess.DEVNULL)) == 0
+    assert forks.log.read_text().startswith("usage")
+
+
 def test_exit_codes_input_and_signals_work_as_for_a_child(forks):
     forks.serve()
     assert exit_code(forks.start("1 / 0")) == 1

@@ -10,11 +10,13 @@ import gc
 import importlib
 import json
 import os
+import re
 import runpy
 import select
 import signal
 import socket
 import sys
+import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -87,6 +89,8 @@ def serve(preload: Callable[..., str]) -> None:
     except OSError as error:
         request.refuse(error)
         os._exit(1)
+    # The server has imported that module on purpose, and errors quote what a process has printed.
+    warnings.filterwarnings("ignore", rf"'{re.escape(sys.argv[0])}' found in sys\.modules")
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 
