@@ -112,6 +112,8 @@ def test_an_agent_that_takes_over_is_not_sent_them(monkeypatch: pytest.MonkeyPat
 def test_a_resumed_run_sends_them_only_to_agents_with_others(seed: int, num_bases: int) -> None:
     first = Metered(job("all-reduce", 1.0), setup(), world()).run(LIMIT_S)
     resume = resume_state(first.checkpoints[-1])
+    # Another seed gives other frozen weights, but its order of samples would be refused.
+    resume = replace(resume, meta={**resume.meta, "order_digest": None})
     run = Metered(job("all-reduce", 2.0), replace(setup(), seed=seed), world(), resume=resume)
     outcome = run.run(LIMIT_S)
     assert run.num_bases.total() == num_bases

@@ -20,7 +20,7 @@ from tests.support.shared_losses import (
 )
 
 
-def train(me, accumulate=3, num_samples=NUM_SAMPLES, on_backward=lambda gradient: None):
+def train(me, accumulate=3, num_samples=NUM_SAMPLES, on_backward=None):
     model, losses = make_model().insert(1, nn.BatchNorm1d(5)), []
     loader = DataLoader(TensorDataset(*make_samples(num_samples)), STEP_SIZE // accumulate)
     model, optimizer, loader = (me or SingleAgent()).prepare(
@@ -28,7 +28,8 @@ def train(me, accumulate=3, num_samples=NUM_SAMPLES, on_backward=lambda gradient
     )
     for x, y in loader:
         loss = hardest(model(x), y)
-        loss.register_hook(on_backward)
+        if on_backward:
+            loss.register_hook(on_backward)
         (loss / accumulate).backward()
         optimizer.step()
         optimizer.zero_grad()
