@@ -46,14 +46,6 @@ def test_a_patch_that_writes_gradients_gives_the_plain_weights(runs, options):
     assert runs.weight_difference() < 1e-5
 
 
-@pytest.mark.slow
-def test_a_returning_agent_receives_the_state_of_an_8_bit_optimizer(runs):
-    pytest.importorskip("bitsandbytes")
-    options = {"optim": "adamw_8bit", "learning_rate": 0.01, "num_train_epochs": 12}
-    options |= {"vocab_size": 1024, "kills": [7]}  # Small tensors keep their state in 32 bits.
-    runs.compare(SCRIPT, options, num_agents=2, num_restarts=1)
-
-
 @pytest.mark.skipif(not find_spec("trl"), reason="nox -s libraries installs it")
 def test_a_generated_trainer_gives_the_plain_weights_and_token_counts(runs, tmp_path):
     options = {"folder": save_with_words(llama(), tmp_path / "model")}

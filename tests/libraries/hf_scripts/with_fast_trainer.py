@@ -9,7 +9,6 @@ for path in OPTIONS.pop("recompiled", []):
     speedups.recompile(path)
 for name in OPTIONS.pop("patches", []):
     getattr(speedups, name)()
-common.SIZES["vocab_size"] = OPTIONS.pop("vocab_size", 32)
 model = common.make_model()
 if loss := OPTIONS.pop("loss", ""):
     speedups.fuse_loss(model, getattr(speedups, loss))
