@@ -263,17 +263,13 @@ def test_all_columns_are_offered_as_the_label(folder):
     assert "l, m, n." in coterie("train wide.csv", 2).stderr
 
 
-def test_rows_may_be_reordered_only_between_epochs(folder, tmp_path, monkeypatch):
+def test_a_run_resumes_on_reordered_rows(folder, tmp_path, monkeypatch):
     monkeypatch.chdir(shutil.copytree(folder, tmp_path / "copy"))
     resume = "train people.yaml --resume-from runs/people --epochs"
     assert "differ" not in coterie(f"{resume} 9").output
     header, *rows = Path("people.csv").read_text().splitlines()
     Path("people.csv").write_text("\n".join([header, *sorted(rows)]))
     assert "differ" not in coterie(f"{resume} 10").output
-    steps = json.loads(coterie(f"{resume} 11 --json").stdout.splitlines()[-1])["steps"]
-    coterie(f"{resume} 12 --set until.steps={steps + 1}")
-    Path("people.csv").write_text("\n".join([header, *rows]))
-    assert "order differ" in coterie(f"{resume} 13", 2).stderr
 
 
 def test_predict_gives_the_probability_of_every_class(folder):

@@ -26,7 +26,6 @@ from typing import Any, cast
 from coterie.config.job import Job
 from coterie.config.task_section import SplitSpec
 from coterie.errors import CheckpointError
-from coterie.leases import count_positions
 from coterie.machine.files.atomic_file import replace_file, sync_folder
 from coterie.runs.checkpoints.draft_file import UploadedFile
 from coterie.runs.checkpoints.file_data import FileData, blocks_of
@@ -189,13 +188,11 @@ def describe_layout(layout: Layout) -> dict[str, JSON]:
 def must_match_digests(job: Job, meta: Mapping[str, Any]) -> bool:
     """Return whether a resumed run's data must have the digests that its checkpoint has stored.
 
-    If samples are held out by their content, only an unfinished epoch depends on their positions.
+    If samples are held out by their content, the data may be sorted or corrected. The rest of an
+    unfinished epoch is then another random part of the training samples.
     """
-    if meta.get("digest_version") != DIGEST_VERSION:
-        return False
-    if not (isinstance(job.task, SplitSpec) and job.task.splits_by_content):
-        return True
-    return any(0 < count_positions(spans) < meta["num_train"] for spans in meta["free"].values())
+    splits_by_content = isinstance(job.task, SplitSpec) and job.task.splits_by_content
+    return meta.get("digest_version") == DIGEST_VERSION and not splits_by_content
 
 
 def check_order(order_digest: int, job: Job, meta: Mapping[str, Any]) -> None:
