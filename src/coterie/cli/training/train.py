@@ -383,11 +383,10 @@ def run_job(
     write_output: WriteOutput,
     finish: Callable[[Path], Mapping[str, Any]] | None = None,
     invite: bool | None = False,
-    own_resume: Callable[[Path], str] | None = None,
 ) -> None:
     """Run a job, or resume it from `resume_path`, as `launch_and_exit` does."""
     options = {"runs": runs, "resume": resume_path}
-    launch_and_exit(job, options, screen, write_output, finish, invite, own_resume)
+    launch_and_exit(job, options, screen, write_output, finish, invite)
 
 
 def launch_and_exit(
@@ -504,7 +503,8 @@ def run(
 
             job = with_named_files(job, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
-        run_job(job, runs, resume_path, screen, write_output, None, options.invite, own_resume)
+        place = {"runs": runs, "resume": resume_path}
+        launch_and_exit(job, place, screen, write_output, None, options.invite, own_resume)
 
 
 def _script_resume_command(
