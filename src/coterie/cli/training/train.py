@@ -382,11 +382,11 @@ def run_job(
     screen: AbstractContextManager[EventCallback],
     write_output: WriteOutput,
     finish: Callable[[Path], Mapping[str, Any]] | None = None,
-    invite: bool | None = False,
+    **more: Any,
 ) -> None:
     """Run a job, or resume it from `resume_path`, as `launch_and_exit` does."""
     options = {"runs": runs, "resume": resume_path}
-    launch_and_exit(job, options, screen, write_output, finish, invite)
+    launch_and_exit(job, options, screen, write_output, finish, **more)
 
 
 def launch_and_exit(
@@ -395,7 +395,7 @@ def launch_and_exit(
     screen: AbstractContextManager[EventCallback],
     write_output: WriteOutput,
     finish: Callable[[Path], Mapping[str, Any]] | None,
-    invite: bool | None,
+    invite: bool | None = False,
     own_resume: Callable[[Path], str] | None = None,
 ) -> None:
     """Run a job, show its events, and exit with its exit code.
@@ -503,8 +503,8 @@ def run(
 
             job = with_named_files(job, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
-        place = {"runs": runs, "resume": resume_path}
-        launch_and_exit(job, place, screen, write_output, None, options.invite, own_resume)
+        more: dict[str, Any] = {"invite": options.invite, "own_resume": own_resume}
+        run_job(job, runs, resume_path, screen, write_output, **more)
 
 
 def _script_resume_command(

@@ -31,6 +31,7 @@ from coterie.runs.folder.written_files import (
     RECORDS_FOLDER,
     Record,
     WrittenFiles,
+    folder_of,
     identity_of,
     key_of,
     stamp_of,
@@ -47,6 +48,7 @@ REPORT_S, SEND_DELAY_S = 2.5, 0.5  # within which an agent normally reports, and
 NOTICE_AFTER_S = 5.0
 IDLE_TIMEOUT_S = 30.0  # at the end, for agents that neither send a file nor leave
 POLL_S = 0.05
+UNREPORTED_S = 60.0  # by which the ranks of two machines may save one checkpoint apart
 INCOMPLETE_NOTE = (
     "{} may be incomplete, because a rank has renamed, copied, read or deleted a folder before "
     "another machine's files had arrived in it. Those files keep their original names. Call "
@@ -277,17 +279,26 @@ class FolderHub:
         heard_ns = timestamp_ns() - int(1e9 * (time.monotonic() - peer.heard_s))
         since_ns = max(peer.complete_ns - FILE_TIME_ERROR_NS, heard_ns - int(1e9 * REPORT_S))
         records = self.files.records.all().values()
+        recent_ns = max(peer.complete_ns, heard_ns - int(1e9 * UNREPORTED_S)) - FILE_TIME_ERROR_NS
         newest = list[Record]()
+        folders = set[str]()
         for record in records:
             stamp = stamp_of(self.files.project / record.name)
             is_file = record.state in ("open", "finished", "unfinished") and not record.is_appended
-            if stamp and is_file and record.origin != name:
+            if stamp and is_file:
                 # A rename after a barrier gives a file a new record, but leaves its time alone.
                 changed_ns = record.written_ns if record.origin else int(stamp.split()[1])
-                if changed_ns > since_ns:
+                if changed_ns > recent_ns and folder_of(record.name):
+                    folders.add(folder_of(record.name))
+                if changed_ns > since_ns and record.origin != name:
                     newest.append(record)
         parts = [each for each in records if each.origin == name and each.stamp]
         self._doubts.add(doubts.lacking_parts(newest, parts), doubts.UNREPORTED, name)
+        if folders:  # The lost rank may not have begun its part, so no record can show the gap.
+            self._new_notes.append(
+                f"{_name_folders(folders)} may be incomplete, because {name} was lost at about the "
+                "time when the script wrote there. Check that before you load a checkpoint from it."
+            )
 
     def _report_loss(self, name: str, peer: _Peer) -> None:
         versions = peer.status.unsent.items()
