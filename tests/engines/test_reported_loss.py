@@ -10,9 +10,7 @@ from tests.support.simulated_jobs import INPUTS, TARGETS, job, setup, world
 
 
 def reported_loss(names):
-    class_weights = torch.tensor(
-        [1.0, 5.0, 25.0]
-    )  # Samples count unequally, as with tokens.
+    class_weights = torch.tensor([1.0, 5.0, 25.0])  # Samples count unequally, as with tokens.
     rows = [*zip(INPUTS, TARGETS, strict=True)]
     loss = nn.CrossEntropyLoss(class_weights)
     task = Supervised("t", lambda: nn.Linear(4, 3), rows, rows, loss=loss)
