@@ -157,15 +157,15 @@ class TwoFolders:
         self.sync.close()
         return self._conclude()
 
-    def lose_laptop(self):
+    def lose_laptop(self, then_succeeds=False):
         """End the run without another message from the laptop, and return the summary's notes."""
         self.is_idle = True
         self.hub.exchange(self._num_attempts, [])
         self.hub._peers["laptop"].heard_s -= 60
-        return self._conclude()
+        return self._conclude(is_cut_short=not then_succeeds)
 
-    def _conclude(self):
-        self.hub.finish(str)
+    def _conclude(self, is_cut_short=False):
+        self.hub.finish(str, is_cut_short)
         return "\n".join(filter(None, [*self.hub.notes, self.hub.failure]))
 
 

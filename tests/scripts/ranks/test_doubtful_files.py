@@ -137,10 +137,13 @@ def test_saves_cost_one_report_and_logs_cost_none(run):
     assert run.link.num_requests == num_before + 1
 
 
-def test_losing_a_machine_whose_files_have_arrived_needs_no_warning(run):
-    write(run, "laptop", "step-1/model")
+@pytest.mark.parametrize("then_succeeds", [False, True])
+@pytest.mark.parametrize("writer", NAMES)
+def test_only_a_run_that_is_cut_short_names_its_last_save(run, writer, then_succeeds):
+    write(run, writer, "step-1/model")
     run.sync.work()
-    assert not run.lose_laptop()
+    notes = run.lose_laptop(then_succeeds)
+    assert bool(notes) == notes.startswith("step-1/ may be incomplete") == (not then_succeeds)
 
 
 @pytest.mark.parametrize("has_left", [False, True])

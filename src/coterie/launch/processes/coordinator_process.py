@@ -262,7 +262,10 @@ class CoordinatorProcess:
         # Agents that were dismissed after SIGTERM send their last files before they exit.
         if self._offer.written_files and (run.is_parked or not run.is_model_lost):
             is_final = run.has_script_finished
-            self._hub.finish(lambda: "" if self._recorder.is_interrupted and not is_final else main)
+            self._hub.finish(
+                lambda: "" if self._recorder.is_interrupted and not is_final else main,
+                is_cut_short=not is_final and (bool(run.failure) or self._recorder.is_interrupted),
+            )
 
     def _offer_files(self) -> None:
         broker = self._host.broker

@@ -62,6 +62,10 @@ LOST_AT_EXIT = (
     "{machine} was lost before the script's threads and exit handlers had finished there, so their "
     "files may be only in {folder} on that machine. Copy them, or resume the run."
 )
+UNCONFIRMED_NOTE = (
+    "{} may be incomplete, because {} was lost at about the time when the script wrote there. "
+    "Check that before you load a checkpoint from it."
+)
 STALE_LOG_END = shared.STALE_LOG_PROBLEM.partition("{}")[2]
 
 
@@ -77,6 +81,7 @@ class _Peer:
     is_loss_judged: bool = False
     is_expelled: bool = False
     stranded: set[str] = field(default_factory=set)  # its results that cannot be sent
+    unconfirmed: set[str] = field(default_factory=set)  # folders that were written as it was lost
 
 
 class FolderHub:
@@ -168,10 +173,14 @@ class FolderHub:
         """Name the files whose newest version was lost with its machine."""
         return [name for name, each in self.files.records.all().items() if each.is_outdated]
 
-    def finish(self, busy_agent: Callable[[], str]) -> None:
+    def finish(self, busy_agent: Callable[[], str], is_cut_short: bool = False) -> None:
         """Wait until the agents have sent their last files, and name those that are missing.
 
-        `busy_agent` returns the agent, if any, whose script may take as long as it needs to exit.
+        Args:
+            busy_agent: Returns the agent, if any, whose script may take as long as it needs to
+                exit.
+            is_cut_short: Whether the run has failed or was interrupted. Otherwise the ranks have
+                started again after each loss, and have repeated or loaded the last save.
         """
         self._order = ""
         self._begin_wait()
@@ -185,6 +194,10 @@ class FolderHub:
         for name, peer in [*self._peers.items()]:
             self._report_loss(name, peer)
             self._doubt_stranded(name, peer)
+            if not self._is_present(peer):
+                self._doubt_parts(name, peer)
+            if is_cut_short and (folders := [*filter(self._exists, peer.unconfirmed)]):
+                self._new_notes.append(UNCONFIRMED_NOTE.format(_name_folders(folders), name))
         self._report_incomplete()
         self._report_unfinished()
         self.tick()
@@ -271,7 +284,12 @@ class FolderHub:
         return os.path.lexists(self.files.project / name)
 
     def _doubt_parts(self, name: str, peer: _Peer) -> None:
-        """Doubt the checkpoints of which a lost machine may have had an unreported part."""
+        """Find the checkpoints that may lack the part of a lost machine.
+
+        If its ranks have saved parts before, the run fails unless the script saves the newest
+        checkpoint again. Otherwise no record shows whether they save any, so the folders that were
+        written recently are only remembered for `finish`.
+        """
         status = peer.status
         if peer.is_loss_judged or status.is_leaving or not (status.may_write and status.has_ranks):
             return
@@ -281,7 +299,6 @@ class FolderHub:
         records = self.files.records.all().values()
         recent_ns = max(peer.complete_ns, heard_ns - int(1e9 * UNREPORTED_S)) - FILE_TIME_ERROR_NS
         newest = list[Record]()
-        folders = set[str]()
         for record in records:
             stamp = stamp_of(self.files.project / record.name)
             is_file = record.state in ("open", "finished", "unfinished") and not record.is_appended
@@ -289,16 +306,11 @@ class FolderHub:
                 # A rename after a barrier gives a file a new record, but leaves its time alone.
                 changed_ns = record.written_ns if record.origin else int(stamp.split()[1])
                 if changed_ns > recent_ns and folder_of(record.name):
-                    folders.add(folder_of(record.name))
+                    peer.unconfirmed.add(folder_of(record.name))
                 if changed_ns > since_ns and record.origin != name:
                     newest.append(record)
         parts = [each for each in records if each.origin == name and each.stamp]
         self._doubts.add(doubts.lacking_parts(newest, parts), doubts.UNREPORTED, name)
-        if folders:  # The lost rank may not have begun its part, so no record can show the gap.
-            self._new_notes.append(
-                f"{_name_folders(folders)} may be incomplete, because {name} was lost at about the "
-                "time when the script wrote there. Check that before you load a checkpoint from it."
-            )
 
     def _report_loss(self, name: str, peer: _Peer) -> None:
         versions = peer.status.unsent.items()
