@@ -247,7 +247,10 @@ def job_keys() -> Iterator[str]:
 
 def cluster_keys() -> Iterator[str]:
     yield "# Cluster keys"
-    yield "A cluster file describes machines for [planning and simulation](../clusters.md#plan-before-you-have-the-machines)."
+    yield (
+        "A cluster file describes machines for "
+        "[planning and simulation](../clusters.md#plan-before-you-have-the-machines)."
+    )
     yield from keys(Cluster)
 
 
@@ -269,8 +272,8 @@ VARIABLES = {
         "(../chat.md#generate-in-8-or-4-bits): `int8`, `float32` or `portable`.",
         "COTERIE_FORK": "With `off`, local agents on Linux are not forked from a process that has "
         "imported PyTorch.",
-        "COTERIE_INPUT_WORKERS": "The number of [workers](../job-files.md#your-own-datasets) that read samples "
-        "ahead. The default is one for each core, up to 16, and 0 turns them off.",
+        "COTERIE_INPUT_WORKERS": "The number of [workers](../job-files.md#your-own-datasets) "
+        "that read samples ahead. The default is one for each core, up to 16, and 0 turns them off.",
         "COTERIE_KEEP_AWAKE": "With `off`, a working machine may sleep.",
         "COTERIE_LOG": "With `debug`, commands and agents log why they fell back to a slower path.",
         "COTERIE_HEALTH_FILE": "The file by which `coterie health` sees that a command responds.",
@@ -297,7 +300,8 @@ VARIABLES = {
         "COTERIE_OBSERVE_WRITES": "With `off`, a joined machine runs queued jobs and real ranks "
         "without the [filter that observes their files](../limits.md#queued-jobs), "
         "so that they can use `sudo`.",
-        "COTERIE_IMAGE_CACHE": "The size limit of the [prepared images](../tables-and-images.md#folders-of-images) "
+        "COTERIE_IMAGE_CACHE": "The size limit of the "
+        "[prepared images](../tables-and-images.md#folders-of-images) "
         "on disk, such as `50GB`, or `off`. The default is 20 GiB.",
         "XDG_CONFIG_HOME": "The folder to use in place of `~/.config`.",
         "XDG_CACHE_HOME": "The folder to use in place of `~/.cache`.",
@@ -370,7 +374,8 @@ def event_kinds() -> Iterator[str]:
     yield (
         "Each line of a run's `events.jsonl` is a JSON object with `seq` (from 0), `time_s` "
         "(Unix time), `kind`, and the fields of its kind. Readers should ignore kinds and fields "
-        "that they do not know. The [glossary](../how-it-works.md#glossary) explains older field names."
+        "that they do not know. The [glossary](../how-it-works.md#glossary) explains older "
+        "field names."
     )
     yield (
         "In a [long run](../runs.md#the-run-folder), older events are merged. A merged event has "
