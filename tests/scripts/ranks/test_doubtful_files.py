@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from coterie.cluster.transport.fetch import shared_folder
-from tests.support.two_folders import NAMES, TwoFolders
+from coterie.machine.files.atomic_file import atomic_write
+from tests.support.two_folders import NAMES, TwoFolders, contents
 
 
 @pytest.fixture
@@ -122,6 +123,15 @@ def test_a_file_that_was_saved_just_before_its_machine_was_lost(run, has_exited)
     (watcher.finish if has_exited else watcher.report_saves)()
     run.lose_laptop()
     assert run.hub.failure.startswith("The newest version of best.pt has stayed on laptop")
+
+
+def test_a_file_is_not_sent_under_its_temporary_name(run):
+    with run.rank("laptop"), atomic_write(Path("best.pt")) as partial:
+        partial.write_text("weights")
+        run.watchers["laptop"].end_closed(float("inf"))
+        run.sync.work()
+    assert not run.finish()
+    assert contents(run.desk) == {"best.pt": "weights"}
 
 
 def test_saves_cost_one_report_and_logs_cost_none(run):

@@ -50,6 +50,16 @@ def atomic_write(path: Path, is_durable: bool = False, is_secret: bool = False) 
             temporary.unlink(missing_ok=True)
 
 
+def is_temporary(path: str) -> bool:
+    """Return whether a path is that of a temporary file of `atomic_write`.
+
+    >>> is_temporary("out/.model.pt.5f3a9c01.partial"), is_temporary("out/model.partial")
+    (True, False)
+    """
+    name = os.path.basename(path)
+    return name.startswith(".") and name.endswith(".partial")
+
+
 def replace_file(
     source: Path, target: Path, rename: Callable[[Path, Path], None] | None = None
 ) -> None:

@@ -28,6 +28,7 @@ from coterie.cluster.transport.fetch.shared_folder import (
 )
 from coterie.cluster.transport.fetch.upload import Upload
 from coterie.errors import CoterieError, quoted
+from coterie.machine.files.atomic_file import is_temporary
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.folder.written_files import (
     JOINED_FOLDER,
@@ -278,7 +279,7 @@ class FolderSync:
         return [
             each
             for name, each in self.files.records.all().items()
-            if not shared.is_hidden(name)
+            if not (shared.is_hidden(name) or is_temporary(name))
             if (self._may_write and each.state in ("open", "withheld"))
             or (each.written_ns and each.version != exchanged.get(name))
         ]

@@ -15,7 +15,7 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 from coterie.cluster.transport.fetch.files import extends
-from coterie.machine.files.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write, is_temporary
 from coterie.runs.folder.written_files import stamp_of
 
 KEPT_FOLDER = "earlier-files"
@@ -112,7 +112,7 @@ class KeptFiles:
         for folder, _, names in os.walk(self.folder):
             for name in sorted({*names} - {STARTING, TRAINING}):
                 kept = Path(folder, name)
-                if name.startswith(".") and name.endswith(".partial"):
+                if is_temporary(name):
                     continue
                 first, *rest = kept.relative_to(self.folder).parts
                 if first == OUTSIDE_FOLDER:
