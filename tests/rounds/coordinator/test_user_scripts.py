@@ -169,7 +169,7 @@ def test_only_the_owner_s_scripts_name_trackers(harness):
     [
         ({"order_digest": 0, "data": {"selection": 7}}, ""),
         ({"order_digest": 1}, "their order differ"),
-        ({"order_digest": 1, "digest_version": None}, ""),
+        ({"order_digest": 1, "digest_version": None}, "their order differ"),
         ({"data": {"selection": 8}}, "the subsets have different indices"),
     ],
 )

@@ -10,7 +10,11 @@ from coterie.cluster.transport.control.messages import TaskReady
 from coterie.config.job import Job
 from coterie.machine.dependencies.libraries import library_mismatch
 from coterie.rounds.coordinator.state.run_state import Run
-from coterie.runs.checkpoints.checkpoint import CHANGED_ORDER_ERROR, must_match_digests
+from coterie.runs.checkpoints.checkpoint import (
+    CHANGED_ORDER_ERROR,
+    has_changed_order,
+    must_match_digests,
+)
 from coterie.runs.contents import differing_parts
 from coterie.runs.log.event_text import join_some
 from coterie.runs.signature import changed_tensors
@@ -75,7 +79,7 @@ def _changed_data(job: Job, ready: TaskReady, meta: Mapping[str, Any]) -> str:
     stored = DataFingerprint.model_validate(meta["data"]) if meta.get("data") else None
     if ready.data and stored and (difference := ready.data.difference(stored)):
         return CHANGED_DATA.format(difference=difference)
-    return "" if meta.get("order_digest") in (None, ready.order_digest) else CHANGED_ORDER_ERROR
+    return CHANGED_ORDER_ERROR if has_changed_order(ready.order_digest, job, meta) else ""
 
 
 def note_reference(run: Run, name: str, ready: TaskReady) -> None:

@@ -25,6 +25,7 @@ from typing import Any, cast
 
 from coterie.config.job import Job
 from coterie.config.task_section import SplitSpec
+from coterie.config.task_specs import DatasetTaskSection
 from coterie.errors import CheckpointError
 from coterie.machine.files.atomic_file import replace_file, sync_folder
 from coterie.runs.checkpoints.draft_file import UploadedFile
@@ -191,13 +192,20 @@ def must_match_digests(job: Job, meta: Mapping[str, Any]) -> bool:
     If samples are held out by their content, the data may be sorted or corrected. The rest of an
     unfinished epoch is then another random part of the training samples.
     """
+    if job.script or isinstance(job.task, DatasetTaskSection):
+        return True  # Coterie does not encode these samples, so their digests have no version.
     splits_by_content = isinstance(job.task, SplitSpec) and job.task.splits_by_content
     return meta.get("digest_version") == DIGEST_VERSION and not splits_by_content
 
 
+def has_changed_order(order_digest: int, job: Job, meta: Mapping[str, Any]) -> bool:
+    """Return whether a run would resume on other samples than its checkpoint had."""
+    return must_match_digests(job, meta) and meta.get("order_digest") not in (None, order_digest)
+
+
 def check_order(order_digest: int, job: Job, meta: Mapping[str, Any]) -> None:
     """Raise CheckpointError if a run would resume on other samples than its checkpoint had."""
-    if must_match_digests(job, meta) and meta.get("order_digest") not in (None, order_digest):
+    if has_changed_order(order_digest, job, meta):
         raise CheckpointError(CHANGED_ORDER_ERROR)
 
 
