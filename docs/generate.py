@@ -273,7 +273,8 @@ VARIABLES = {
         "COTERIE_FORK": "With `off`, local agents on Linux are not forked from a process that has "
         "imported PyTorch.",
         "COTERIE_INPUT_WORKERS": "The number of [workers](../job-files.md#your-own-datasets) "
-        "that read samples ahead. The default is one for each core, up to 16, and 0 turns them off.",
+        "that read samples ahead. The default is one for each core, up to 16, and 0 turns them "
+        "off.",
         "COTERIE_KEEP_AWAKE": "With `off`, a working machine may sleep.",
         "COTERIE_LOG": "With `debug`, commands and agents log why they fell back to a slower path.",
         "COTERIE_HEALTH_FILE": "The file by which `coterie health` sees that a command responds.",

@@ -26,7 +26,7 @@ NUM_COMMANDS = 6
 SPLITS = ("", "", "--split-by-group shop", "--split-by-time day")
 ACTIONS = ("train", "resume", "resume", "go back", "rename", "from", "from data", "predict")
 # A command may stop for these reasons, before it changes anything.
-REFUSALS = ("already been trained on all", "Resume with the same dataset")
+REFUSALS = ("already been trained on all", "Resume with the same dataset", "its categories are")
 
 
 class Table:
