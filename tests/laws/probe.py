@@ -7,6 +7,7 @@ are `iterations` of the script's own loop, `steps` of PyTorch's optimizers, and 
 import os
 import time
 from collections import Counter, defaultdict
+from functools import partial
 from pathlib import Path
 from traceback import walk_stack
 from typing import NamedTuple
@@ -73,9 +74,9 @@ class Probe:
             self._work += work
             self._first_layer_id = self._first_layer_id or id(module)
             is_first = id(module) == self._first_layer_id
-            output.register_hook(lambda _: self._in_backward(2 * work, is_first))
+            output.register_hook(partial(self._in_backward, 2 * work, is_first))
 
-    def _in_backward(self, work, is_first):
+    def _in_backward(self, work, is_first, _gradient):
         self._work += work
         self._sleep(work)
         if is_first:
@@ -99,8 +100,9 @@ def install(folder, has_hooks=True, unit_s=0.0, fault_at=None, paces_evaluation=
     _probe = Probe(folder, unit_s, fault_at)
     _probe.paces_evaluation = paces_evaluation
     if has_hooks:
-        # This hook stands for the device. With one of the script's, no call would be divided.
+        # These hooks stand for the device. With those of a script, no call would be divided.
         Probe.after_forward.__module__ = "torch"
+        Probe._in_backward.__module__ = "torch.autograd"
         nn.modules.module.register_module_forward_hook(_probe.after_forward)
         register_optimizer_step_post_hook(_count_step)
 
