@@ -154,3 +154,35 @@ def test_the_threads_and_exit_handlers_of_a_script_finish_saving(desk, end):
     saved = {path.stem for path in desk.folder.glob("*.late") if b"Wrapper" in path.read_bytes()}
     assert saved == {"thread", "pool", "atexit"}
     assert "A thread or an exit handler" in str(desk.events())
+
+
+EDITING = """
+import sys, torch, coterie
+from torch.utils.data import DataLoader, TensorDataset
+me = coterie.join()
+model = torch.nn.Linear(2, 1)
+loader = DataLoader(TensorDataset(torch.randn(64, 2)), 8)
+model, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+torch.save(model.state_dict(), "before.pt")
+if sys.argv[1] == "hook":
+    model.weight.register_hook(torch.zeros_like)
+for epoch in range(2):
+    for (rows,) in loader:
+        optimizer.zero_grad()
+        (model(rows) - 5).square().mean().backward()
+        if sys.argv[1] == "edit":
+            model.weight.grad.zero_()
+        optimizer.step()
+torch.save(model.state_dict(), "after.pt")
+"""
+
+
+@pytest.mark.parametrize("manner", ["hook", "edit"])
+def test_with_named_local_steps_each_agent_edits_its_own_gradient(desk: Any, manner: str) -> None:
+    (desk.folder / "small.py").write_text(EDITING)
+    words = ("--agents", 2, "--strategy", "local-sgd(4)", "--set", "agents.use_all=true")
+    finished = desk.run("run", *words, "--runs", desk.runs, "small.py", manner)
+    assert finished.code == 0, finished.err
+    before, after = (torch.load(desk.folder / name) for name in ("before.pt", "after.pt"))
+    torch.testing.assert_close(after["weight"], before["weight"])
+    assert after["bias"].item() == pytest.approx(5, abs=0.7)

@@ -700,6 +700,7 @@ class GroupAgent(ScriptAgent):
         )
         has_loop &= not self.is_alone
         if has_loop and reduction in ("auto", "other") and (not named or named.is_in_lockstep):
+            settings = replace(settings, has_own_steps=not is_exact)
             return replace(settings, is_exact=True, get_peers=self._peers, seed=job.seed)
         return settings
 

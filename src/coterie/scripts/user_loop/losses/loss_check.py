@@ -114,6 +114,7 @@ class CheckSettings:
     get_peers: Callable[[], Peers | None] | None = None  # if the loop sees whole batches
     seed: int = 0
     must_match: bool = False  # whether the user has asked for the very result of one machine
+    has_own_steps: bool = False  # whether the user has asked that each agent takes its own steps
 
 
 class LossCheck:
@@ -202,6 +203,8 @@ class LossCheck:
         """Check a step's gradient. Raise JobError if it was edited and is only a part."""
         edits.compare()
         edits.forget()
+        if self.settings.has_own_steps:  # The agent's gradient is then the whole one of its step.
+            return
         if is_shared and self._is_declared and edits.has_hooks:
             self.settings.warn(HOOK_WARNING)
         is_part = is_shared or bool(self.calls and self.calls.has_divided)
