@@ -5,6 +5,7 @@ import csv
 import pytest
 import torch
 
+from coterie.errors import JobError
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.output.script_output import ENDED_LINE
 from tests.support.ordered_scripts import (
@@ -125,7 +126,7 @@ def test_fit_resumes_from_a_checkpoint_that_agents_wrote(tmp_path):
             "fit(callbacks=L.pytorch.callbacks.BatchSizeFinder())",
             refusal("shared/callback"),
         ),
-        ("data = [data, data]; fit(strategy='ddp', devices=2)", refusal("shared/loader")),
+        ("data = [data, data]; fit(strategy='ddp', devices=-1)", refusal("shared/loader")),
         ("fit(val_check_interval={'minutes': 1})", refusal("shared/timed-validation")),
         ("model.on_train_epoch_end = lambda: model.all_gather(1); fit()", refusal("shared/gather")),
     ],
@@ -134,6 +135,12 @@ def test_unsupported_features_ask_for_real_ranks(tmp_path, monkeypatch, text, me
     with pytest.raises(Relaunched) as caught:
         run_fit(tmp_path, monkeypatch, text, Orders())
     assert message in caught.value.args[0].reason
+
+
+@pytest.mark.parametrize("option", ["devices=2", "devices=[0, 1]", "num_nodes=2"])
+def test_several_devices_do_not_become_a_smaller_batch(tmp_path, monkeypatch, option):
+    with pytest.raises(JobError, match="Multiply that size by the number of devices"):
+        run_fit(tmp_path, monkeypatch, f"fit({option})", Orders())
 
 
 def test_all_gather_in_a_function_of_any_name_is_refused(tmp_path, monkeypatch):

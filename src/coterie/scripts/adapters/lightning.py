@@ -25,19 +25,19 @@ from coterie.scripts.adapters.patching import AdaptedScript, Library
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.unsupported import is_called_by_script, script_place
 from coterie.scripts.files.write_watcher import current_watcher
-from coterie.scripts.user_loop.group_agent import GroupAgent
 
 Original = Callable[..., Any]
-DEVICES_WARNING = (
-    "The Trainer requests several devices. With shared batches, each agent uses one device, and "
-    "the DataLoader's batch size is the global one. With --script-mode real-ranks, each device has "
-    "its own batch, as under torchrun."
+SEVERAL_DEVICES = (
+    "The Trainer requests several devices, each with a batch of its own, but with shared batches "
+    "the DataLoader's batch size is the global one. Multiply that size by the number of devices "
+    "and set `devices=1`, or pass --script-mode real-ranks with as many --ranks as devices."
 )
 STOP_ERROR = (
     "The script sets `trainer.should_stop` within an epoch at {place}, where the agents do not "
     "agree on it. Set it directly in a method of the LightningModule or a callback, and run the "
     "script again with --resume."
 )
+_ONE_OR_ANY = ("1", "auto", "-1")  # values of `devices` that fix no larger global batch
 _REPLACED_STRATEGIES = ("auto", "ddp", "single_device", "DDPStrategy", "SingleDeviceStrategy")
 
 
@@ -74,7 +74,7 @@ def _create(
     library.require_supported()
     fit = script.state(LightningFit)
     me = script.me
-    create(trainer, **_for_one_device(package, me, options))
+    create(trainer, **_for_one_device(package, script, options))
     kind = type(trainer.strategy)
     trainer.strategy.__class__ = type(kind.__name__, (SharedStrategy, kind), {"fit": fit})
     is_timed = isinstance(options.get("val_check_interval"), str | dict | timedelta)
@@ -83,16 +83,18 @@ def _create(
     fit.attach(me, package, trainer)
 
 
-def _for_one_device(package: Any, me: GroupAgent, options: dict[str, Any]) -> dict[str, Any]:
+def _for_one_device(package: Any, script: AdaptedScript, options: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of a Trainer that starts no processes and ignores the cluster."""
     strategy = options.get("strategy", "auto")
     devices = options.get("devices", "auto")
     name = strategy if isinstance(strategy, str) else type(strategy).__name__
     if not name.startswith(_REPLACED_STRATEGIES):
         raise real_ranks_needed("shared/sharding", f"`Trainer(strategy={name})`")
-    is_single = len(devices) == 1 if isinstance(devices, list) else devices in ("auto", "1", 1)
+    is_single = len(devices) == 1 if isinstance(devices, list) else str(devices) in _ONE_OR_ANY
     if not is_single or options.get("num_nodes", 1) > 1:
-        me.warn(DEVICES_WARNING)
+        if script.context.job.script_mode == "auto":
+            raise JobError(SEVERAL_DEVICES)
+        script.me.warn(SEVERAL_DEVICES)
     environments = sys.modules[package.plugins.ClusterEnvironment.__module__.rpartition(".")[0]]
     given = options.get("plugins") or []
     plugins = given if isinstance(given, list | tuple) else [given]
