@@ -5,7 +5,6 @@ import csv
 import pytest
 import torch
 
-from coterie.errors import JobError
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.output.script_output import ENDED_LINE
 from tests.support.ordered_scripts import (
@@ -139,8 +138,9 @@ def test_unsupported_features_ask_for_real_ranks(tmp_path, monkeypatch, text, me
 
 @pytest.mark.parametrize("option", ["devices=2", "devices=[0, 1]", "num_nodes=2"])
 def test_several_devices_do_not_become_a_smaller_batch(tmp_path, monkeypatch, option):
-    with pytest.raises(JobError, match="Multiply that size by the number of devices"):
-        run_fit(tmp_path, monkeypatch, f"fit({option})", Orders())
+    assert "Multiply it by 2" in run_fit(tmp_path, monkeypatch, f"fit({option})", Orders())
+    with pytest.raises(Relaunched, match="requests 2 devices"):
+        run_fit(tmp_path, monkeypatch, f"fit({option})", Orders(), num_agents=2)
 
 
 def test_all_gather_in_a_function_of_any_name_is_refused(tmp_path, monkeypatch):

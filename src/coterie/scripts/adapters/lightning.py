@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from types import ModuleType
 from typing import Any
@@ -21,23 +21,22 @@ from coterie.scripts.adapters.lightning_internals import (
     prepare_data_in_turns,
 )
 from coterie.scripts.adapters.lightning_strategy import FitHooks, SharedStrategy, TrainingLoader
-from coterie.scripts.adapters.patching import AdaptedScript, Library
+from coterie.scripts.adapters.patching import AdaptedScript, Library, RealRanksNeeded
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.unsupported import is_called_by_script, script_place
 from coterie.scripts.files.write_watcher import current_watcher
 
 Original = Callable[..., Any]
-SEVERAL_DEVICES = (
-    "The Trainer requests several devices, each with a batch of its own, but with shared batches "
-    "the DataLoader's batch size is the global one. Multiply that size by the number of devices "
-    "and set `devices=1`, or pass --script-mode real-ranks with as many --ranks as devices."
+SEVERAL_DEVICES = "The Trainer requests {0} devices, each with a batch of its own."
+DEVICES_REMEDY = (
+    " With shared batches, the DataLoader's batch size is the global one. Multiply it by {0} and "
+    "set `devices=1`, or pass --script-mode real-ranks --ranks {0}."
 )
 STOP_ERROR = (
     "The script sets `trainer.should_stop` within an epoch at {place}, where the agents do not "
     "agree on it. Set it directly in a method of the LightningModule or a callback, and run the "
     "script again with --resume."
 )
-_ONE_OR_ANY = ("1", "auto", "-1")  # values of `devices` that fix no larger global batch
 _REPLACED_STRATEGIES = ("auto", "ddp", "single_device", "DDPStrategy", "SingleDeviceStrategy")
 
 
@@ -86,21 +85,43 @@ def _create(
 def _for_one_device(package: Any, script: AdaptedScript, options: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of a Trainer that starts no processes and ignores the cluster."""
     strategy = options.get("strategy", "auto")
-    devices = options.get("devices", "auto")
     name = strategy if isinstance(strategy, str) else type(strategy).__name__
     if not name.startswith(_REPLACED_STRATEGIES):
         raise real_ranks_needed("shared/sharding", f"`Trainer(strategy={name})`")
-    is_single = len(devices) == 1 if isinstance(devices, list) else str(devices) in _ONE_OR_ANY
-    if not is_single or options.get("num_nodes", 1) > 1:
-        if script.context.job.script_mode == "auto":
-            raise JobError(SEVERAL_DEVICES)
-        script.me.warn(SEVERAL_DEVICES)
+    _check_devices(script, _count(options.get("devices", "auto")) * options.get("num_nodes", 1))
     environments = sys.modules[package.plugins.ClusterEnvironment.__module__.rpartition(".")[0]]
     given = options.get("plugins") or []
     plugins = given if isinstance(given, list | tuple) else [given]
     plugins = [each for each in plugins if not isinstance(each, environments.ClusterEnvironment)]
     plugins.append(environments.LightningEnvironment())
     return {**options, "strategy": "auto", "devices": 1, "num_nodes": 1, "plugins": plugins}
+
+
+def _count(devices: int | str | Sequence[int]) -> int:
+    """Return how many devices the Trainer's argument names. "All that there are" counts as one.
+
+    >>> _count(4), _count("4"), _count("0, 2"), _count([1]), _count("auto"), _count(-1)
+    (4, 4, 2, 1, 1, 1)
+    """
+    if not isinstance(devices, int | str):
+        return len(devices)
+    if str(devices).isdigit():
+        return int(devices)
+    return len(str(devices).rstrip(", ").split(","))
+
+
+def _check_devices(script: AdaptedScript, num_devices: int) -> None:
+    """Keep a script for several devices from training with the batch size of one."""
+    if num_devices <= 1:
+        return
+    job = script.context.job
+    text = (SEVERAL_DEVICES + DEVICES_REMEDY).format(num_devices)
+    if job.script_mode != "auto":
+        script.me.warn(text)
+    elif num_devices == job.num_ranks:
+        raise RealRanksNeeded(SEVERAL_DEVICES.format(num_devices))
+    else:
+        raise JobError(text)
 
 
 def _own_loader(_: AdaptedScript, get: Original, trainer: Any) -> Any:
