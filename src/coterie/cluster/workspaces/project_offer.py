@@ -191,7 +191,10 @@ class ProjectOffer:
                 yield True, text
 
     def missed_result(self) -> str:
-        """At the end, name an earlier run's file that the script has sought and not replaced."""
+        """Return an error if the script has missed a file of an earlier run, and "" otherwise.
+
+        Call this at the end, because a file that the script has since written again does not count.
+        """
         sought = [*self._sought_results.items()]
         return next((text for name, text in sought if self._is_result(name)), "")
 

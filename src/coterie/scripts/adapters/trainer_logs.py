@@ -72,7 +72,10 @@ class TrainerFigures:
         self.weights: dict[str, float] = {}  # of those means among the parts of their micro-batches
 
     def end_batch(self, part: Part, inputs: Any) -> None:
-        """Set aside TRL's metrics of a part, because TRL logs the mean over whole micro-batches."""
+        """Keep TRL's metrics for this agent's part of a micro-batch, with the weight of that part.
+
+        TRL logs the mean over whole micro-batches, so the parts of each are combined first.
+        """
         metrics = self._trl_metrics
         is_cut = bool(metrics) and 0 < len(part.own) < len(part.batch)
         num_tokens = _tokens_of_metrics(self._trainer.model, inputs) if is_cut else {}
