@@ -155,6 +155,8 @@ class RunRecorder:
             fields["resumed_round"] = resumed.meta["round"]
         if parent := read_parent(self.folder):
             fields["parent"] = parent.model_dump()
+            if resumed is not None:  # Only the parent's log may have the epoch's other samples.
+                fields["remaining"] = resumed.meta.get("free", {})
         self._is_running = True
         if is_undeliverable(self.folder):
             self._marked_round = (fields | event.fields()).get("resumed_round")

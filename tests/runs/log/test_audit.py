@@ -168,3 +168,18 @@ def test_learners_of_separate_tasks_are_audited_by_their_counts(
 def test_learners_in_their_first_epoch_or_of_older_logs_are_not_audited() -> None:
     assert audit([progress(samples=9, epochs=0.9, num_train=10)]).learner_audits == ()
     assert audit([progress()]).learner_audits == ()
+
+
+@pytest.mark.parametrize(("start", "counts"), [(4, (0, 0)), (5, (1, 0)), (2, (0, 2))])
+def test_a_run_that_branches_within_an_epoch_owes_only_the_remaining_samples(start, counts):
+    run = {"kind": "run", "num_train": 10, "resumed_round": 2, "remaining": {"0": [[4, 10]]}}
+    trained = {"kind": "committed", "last_round": 3, "data_epoch": 0}
+    events = [
+        run,
+        trained | {"leases": {"a": [[start, 8]]}},
+        run | {"resumed_round": 3, "remaining": {"0": [[8, 10]]}},
+        trained | {"last_round": 4, "leases": {"a": [[8, 10]]}},
+        {"kind": "epoch", "data_epoch": 0},
+    ]
+    found = audit(events)
+    assert (found.num_lost, found.num_repeated) == counts

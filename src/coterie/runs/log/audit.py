@@ -170,9 +170,12 @@ class _TrainingRecord:
     last_round: int = 0  # the highest committed round
     finished: dict[int, _FinishedEpoch] = field(default_factory=dict)
     learners: Event = field(default_factory=dict)  # the last reported row of each separate task
+    first_run: Event | None = None
 
     def add(self, event: Event) -> None:
         kind = event["kind"]
+        if kind == "run" and self.first_run is None:
+            self.first_run = event
         if kind in ("run", "task"):
             self.num_train = event.get("num_train") or self.num_train
         if (resumed_round := number_of(event, "resumed_round")) is not None:
@@ -186,6 +189,11 @@ class _TrainingRecord:
             self.finished[event["data_epoch"]] = epoch
         elif kind in ("progress", "summary"):
             self.learners = mapping_of(event, "pupils") or self.learners
+
+    def inherited(self, data_epoch: int, num_train: int) -> tuple[Span, ...]:
+        """Return the samples of an epoch that the parent had trained on before this run began."""
+        remaining = mapping_of(self.first_run or {}, "remaining").get(str(data_epoch))
+        return () if remaining is None else _missing_and_repeated(remaining, num_train)[0]
 
     def _undo_after(self, round: float) -> None:
         self.committed = [(n, kept) for n, each in self.committed if (kept := each.up_to(round))]
@@ -205,8 +213,11 @@ def _audit(events: Iterable[Event]) -> Audit:
     spans_by_epoch: dict[int, list[Span]] = {}
     for data_epoch, rounds in record.committed:
         spans_by_epoch.setdefault(data_epoch, []).extend(rounds.spans)
+    for data_epoch, epoch in record.finished.items():
+        inherited = record.inherited(data_epoch, epoch.num_train)
+        spans_by_epoch.setdefault(data_epoch, []).extend(inherited)
     epoch_audits = [
-        epoch.audit(data_epoch, spans_by_epoch.get(data_epoch, []))
+        epoch.audit(data_epoch, spans_by_epoch[data_epoch])
         for data_epoch, epoch in record.finished.items()
     ]
     learner_audits = [_audit_learner(name, row) for name, row in record.learners.items()]

@@ -81,6 +81,8 @@ class Run(Record, kind="run"):
     """The last round before the resume. Later rounds in the log were abandoned."""
     parent: Mapping[str, Any] = OPTIONAL
     """The `folder`, `step` and `sha256` of the weights from which the run has started."""
+    remaining: Mapping[str, Sequence[Sequence[int]]] = OPTIONAL
+    """The spans of samples that each unfinished epoch lacks, if a run with a parent resumes."""
     settings: Mapping[str, Any] = OPTIONAL
     """The settings of a tracked script that runs alone."""
     model: str = OPTIONAL
