@@ -154,7 +154,9 @@ def test_any_script_runs_to_its_end(desk, text, name, error):
     assert (end.code, error in end.err) == (bool(error), True), end.err
     assert (desk.folder / "out.txt").read_text() == "x" * 200
     assert not moves.logged("warning")
-    assert {each["can_resume"] for each in moves.logged("progress")} == {False}
+    # A short script may end before the first progress is logged.
+    assert not any(each["can_resume"] for each in moves.logged("progress"))
+    assert not moves.logged("stopped")[-1]["resumable"]
 
 
 @pytest.mark.slow

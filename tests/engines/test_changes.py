@@ -233,7 +233,7 @@ def test_a_link_that_gets_ten_times_slower_is_probed_again_and_changes_the_plan(
 @pytest.mark.slow
 def test_members_agree_after_local_steps_before_they_average_gradients(monkeypatch) -> None:
     # Timed rounds hide their exchanges, so only a routine measurement finds the faster links.
-    for module in ("state.planning", "rounds.regroup"):
+    for module in ("state.planning", "group.regroup"):
         monkeypatch.setattr(
             f"coterie.rounds.coordinator.{module}.ROUTINE_PROBE_INTERVAL_S", CHANGE_AT_S
         )
