@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -42,6 +41,7 @@ from coterie.cluster.transport.data.relay_chunks import (
 from coterie.cluster.transport.data.relay_window import MAX_WINDOW, WINDOW
 from coterie.errors import Aborted, JoinError, TrainingError
 from tests.support.process_checks import wait_until
+from tests.support.warm_start import OWN_FOLDERS
 
 DEADLINE_S = 30.0  # bounds a test that hangs; none waits for it otherwise
 KEYS, OTHER = CoordinatorKeys.make(), CoordinatorKeys.make()
@@ -589,7 +589,7 @@ def inside(space: str, *words: str) -> Iterator[subprocess.Popen[str]]:
     """Run this file in a network namespace."""
     process = subprocess.Popen(
         ["ip", "netns", "exec", space, sys.executable, __file__, *words],
-        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[4] / "src")},
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(OWN_FOLDERS)},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
