@@ -44,6 +44,7 @@ preload("task", "")
 TOY_SECTION = """
 from typing import Literal
 
+from coterie.config.precision import Precision
 from coterie.config.task_section import TaskSection
 
 
@@ -51,6 +52,7 @@ class PolynomialSpec(TaskSection):
     kind: Literal["polynomial"] = "polynomial"
     train: str
     degree: int = 1
+    precision: Precision = "auto"
 
     builder = "coterie.tasks.polynomial:Polynomial"
     model_builder = "coterie.tasks.polynomial:trained_model"
