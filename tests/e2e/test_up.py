@@ -41,4 +41,4 @@ def test_another_machine_joins_and_runs_code_only_if_allowed(desk: Any) -> None:
     assert "shop.py" in why[0]
     run = desk.runs / "small"
     assert not [path for path in run.rglob("*.log") if key.encode() in path.read_bytes()]
-    assert any(line.startswith("agent-0: steps ") for line in read_transcript(run).lines())
+    assert any(line.startswith("agent-0: joined ") for line in read_transcript(run).lines())

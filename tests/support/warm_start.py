@@ -20,6 +20,7 @@ import io
 import json
 import os
 import platform
+import re
 import runpy
 import secrets
 import signal
@@ -29,6 +30,7 @@ import sys
 import threading
 import time
 import types
+import warnings
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
@@ -104,7 +106,7 @@ def serve_from_copy():
         ours.close()
         sys.path[:0] = OWN_FOLDERS
         _serve(theirs, ())
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        _run_module()
         sys.exit()
     theirs.close()
     _hook(lambda: ours)
@@ -400,11 +402,17 @@ def _reopen_streams(is_unbuffered):
         setattr(sys, f"__{name}__", new)
 
 
+def _run_module():
+    # A new interpreter would not have imported that module yet, and would print no warning.
+    warnings.filterwarnings("ignore", rf"'{re.escape(sys.argv[0])}' found in sys\.modules")
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+
+
 if __name__ == "__main__":
     is_enabled = True
     _variables.update(os.environ)
     if _serve(socket.socket(fileno=_take_stdin()), _preload())["is_module"]:
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        _run_module()
     else:
         # Unlike with `runpy.run_path`, the script is still `__main__` while Python exits.
         main = sys.modules["__main__"] = types.ModuleType("__main__")
