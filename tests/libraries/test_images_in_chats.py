@@ -312,7 +312,7 @@ def test_a_run_learns_from_images_and_every_command_uses_them(models, monkeypatc
     assert run("chat", "colours", "?", "--image", "blue.png").stdout == "blue\n"
     assert run("chat", "colours", text="/image red.png\n?\n").stdout == "red\n"
     Path("test.csv").write_text("image,prompt,response\nblue.png,?,blue\nred.png,?,red\n")
-    assert run("predict", "colours", "test.csv").stdout.split()[-2:] == ["blue", "red"]
+    assert run("predict", "colours", "test.csv").stdout.split()[-2:] == ["blue,stop", "red,stop"]
     scores = json.loads(run("evaluate", "colours", "test.csv", "--json").stdout)
     assert scores["test_loss"] == pytest.approx(result.summary["best"][0]["value"], abs=1e-3)
     for options in (["--out", "adapter"], ["--out", "merged", "--merge"]):
