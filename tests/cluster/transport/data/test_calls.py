@@ -210,3 +210,19 @@ def test_the_name_of_a_local_process_gets_no_calls_with_another_key():
         assert not caller.present
 
     with_caller(play)
+
+
+def test_a_response_for_a_crashed_server_does_not_get_a_process_dismissed():
+    async def play(caller):
+        answerer = CallAnswerer(caller.server.address, KEY, "ann", [b"new"])
+        # It was queued while no server was there, so it precedes the introduction.
+        await answerer._dealer.send_multipart([(7).to_bytes(8), *calls.split_frames([b"late"])])
+        task = asyncio.create_task(answerer.run(reversed_frames))
+        try:
+            await caller.until("ann", b"new")
+            assert [*map(bytes, await caller.server.call("ann", [b"a", b"b"]))] == [b"b", b"a"]
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    with_caller(play)

@@ -228,6 +228,8 @@ class CallServer:
                 self._callees[name] = sender
                 self._open[name] = {}
                 self._on_ready(name, buffers)
+            elif bytes(number) != READY and name not in self._callees:
+                continue  # A response for a server that has crashed can precede the introduction.
             elif sender != self._callees.get(name):  # It was refused, or another has its name now.
                 await self._send_to(sender.identity, [GOODBYE])
             elif not self._admission.is_known(sender.key):
