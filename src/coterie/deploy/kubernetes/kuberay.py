@@ -18,7 +18,8 @@ from coterie.deploy.needs import GIB, MIB
 
 RAY_VERSION = "2.61.0"  # as in constraints.txt, from which the image is built
 HEAD_BYTES = 2 * GIB  # assumed, for Ray's own processes with the dashboard
-WORKER_BYTES = 512 * MIB  # Ray's own processes on a worker with one CPU use about 400 MiB.
+# Ray's own processes on an idle worker with one CPU use about 420 MiB, and a job adds more.
+WORKER_BYTES = 640 * MIB
 PORTS = {"gcs-server": 6379, "dashboard": 8265, "serve": 8000}
 # Without this file in its home folder, the head queries the metadata services of clouds.
 BOOTSTRAP_FILE = "ray_bootstrap_config.yaml"
