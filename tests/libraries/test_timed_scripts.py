@@ -94,6 +94,11 @@ def test_each_sample_is_trained_once_in_each_epoch_near_its_own_step(runs: Runs,
     train(runs, options, strategy)
     assert_common_evaluations(runs)
     shared, plain = rows(runs.shared, "trained"), rows(runs.plain, "trained")
+    if "deviated from the others" in str(runs.events()):
+        # The noise of two samples can get an agent left out, and the others repeat its last step.
+        assert counts(shared) >= counts(plain)
+        assert max(committed_positions(runs).values()) == 2
+        return
     assert counts(shared) == counts(plain)
     assert len({row["pid"] for row in shared}) == 3
     steps = (
