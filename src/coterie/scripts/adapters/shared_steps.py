@@ -238,11 +238,12 @@ class SharedSteps:
     def end_step(self, is_finite: bool = True) -> bool:
         """Take the step with all agents. Return False if it has to be computed again."""
         # A run that is resumed with --exact first completes the steps of its timed rounds.
-        has_cut = self.gradient.has_cut and not (self._me.is_timed and self.check.settings.is_exact)
+        is_completing = self._me.is_timed and self.check.settings.is_exact
+        has_cut = self.gradient.has_cut and not is_completing
         if self.check.calls is not None:
             self.check.calls.end()
         is_shared = 0 < (self.share or Share()).fraction < 1 and not self.divides_calls
-        self.check.read_edits(self.loop.edits, is_shared)
+        self.check.read_edits(self.loop.edits, is_shared and not is_completing)
         steps = self.loop.round_steps
         can_repeat = self.can_repeat and steps.stop - steps.start <= 1  # Local steps are final.
         if self.share and not self.check.end_step(self._accumulate, has_cut, can_repeat):
