@@ -165,13 +165,13 @@ loader = DataLoader(TensorDataset(torch.randn(64, 2)), 8)
 model, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
 torch.save(model.state_dict(), "before.pt")
 if sys.argv[1] == "hook":
-    model.weight.register_hook(torch.zeros_like)
+    model.weight.register_hook(lambda _: model.weight.detach().clone())
 for epoch in range(2):
     for (rows,) in loader:
         optimizer.zero_grad()
         (model(rows) - 5).square().mean().backward()
         if sys.argv[1] == "edit":
-            model.weight.grad.zero_()
+            model.weight.grad.copy_(model.weight.detach())
         optimizer.step()
 torch.save(model.state_dict(), "after.pt")
 """
@@ -184,5 +184,5 @@ def test_with_named_local_steps_each_agent_edits_its_own_gradient(desk: Any, man
     finished = desk.run("run", *words, "--runs", desk.runs, "small.py", manner)
     assert finished.code == 0, finished.err
     before, after = (torch.load(desk.folder / name) for name in ("before.pt", "after.pt"))
-    torch.testing.assert_close(after["weight"], before["weight"])
+    torch.testing.assert_close(after["weight"], 0.9**16 * before["weight"])  # pure weight decay
     assert after["bias"].item() == pytest.approx(5, abs=0.7)
