@@ -6,6 +6,7 @@ import pytest
 
 from coterie.cluster.transport.control import messages
 from coterie.rounds.coordinator.coordinator import restore_run
+from coterie.rounds.coordinator.group.schedule import drain_rounds
 
 ENDLESS = {"epochs": 1e4}
 
@@ -396,3 +397,24 @@ def test_a_newcomer_that_makes_training_impossible_is_rejected(harness):
     h.run_until(lambda: h.run.progress.ledger.committed > learned + 20)
     assert (h.run.planning.waiting_reason, h.memberships[-1]) == ("", tuple("abcd"))
     assert h.events_of("decision")[-1]["cause"] == "e cannot take part"
+
+
+def test_a_newcomer_that_is_lost_between_the_plan_and_its_group_is_planned_away(
+    harness, monkeypatch
+):
+    h = harness(until=ENDLESS)
+    h.num_train = 6400  # epochs of many blocks
+    h.run_until_training()
+
+    # The rounds in flight must end first, as they do before the first timed round.
+    def drain(rounds, shares):
+        return drain_rounds(h.run)
+
+    monkeypatch.setattr(type(h.run.rounds), "prepare_plan", drain)
+    h.connect("d").run_until(lambda: "d" in h.run.planning.plan.shares)
+    assert "d" not in h.run.membership.group.members
+    h.kill("d")
+    num_committed = h.run.progress.ledger.committed
+    h.run_until(lambda: h.run.progress.ledger.committed > num_committed + 100)
+    assert h.events_of("decision")[-1]["cause"] == "d was lost"
+    assert len(h.memberships) <= 2

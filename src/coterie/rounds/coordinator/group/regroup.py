@@ -255,9 +255,11 @@ def _usual_round_s(run: Run) -> float:
 def _take_abort_reason(membership: GroupMembership, lost: set[str]) -> str:
     """Return why the group was formed again, and clear that reason."""
     reason, membership.abort_reason = membership.abort_reason, ""
-    was = "was" if len(lost) == 1 else "were"
-    lost_text = f"{' and '.join(sorted(lost))} {was} lost" if lost else ""
-    return reason or lost_text or "a synchronisation was aborted"
+    return reason or (_describe_loss(lost) if lost else "a synchronisation was aborted")
+
+
+def _describe_loss(names: Collection[str]) -> str:
+    return f"{' and '.join(sorted(names))} {'was' if len(names) == 1 else 'were'} lost"
 
 
 def choose_transport(run: Run, names: Collection[str]) -> Steps:
@@ -376,6 +378,11 @@ def match_group_to_plan(run: Run) -> Steps:
     planning = run.planning
     while planning.plan and not run.is_interrupted:
         shares = planning.plan.shares
+        # An agent that is lost before it has entered the group aborts nothing.
+        lost = shares.keys() - membership.members.keys() - {*membership.group.members}
+        if lost and not membership.is_aborted:
+            yield from replan(run, _describe_loss(lost))
+            return
         yield from run.rounds.prepare_plan(shares)
         if membership.is_aborted or run.stop_reason:
             return
