@@ -191,7 +191,7 @@ class ProjectOffer:
                 yield True, text
 
     def missed_result(self) -> str:
-        """Return an error if the script has missed a file of an earlier run, and "" otherwise.
+        """Return an error if the script needed an earlier run's file that was not sent, or "".
 
         Call this at the end, because a file that the script has since written again does not count.
         """

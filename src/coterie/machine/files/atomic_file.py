@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import sys
 import time
@@ -51,13 +52,12 @@ def atomic_write(path: Path, is_durable: bool = False, is_secret: bool = False) 
 
 
 def is_temporary(path: str) -> bool:
-    """Return whether a path is that of a temporary file of `atomic_write`.
+    """Return whether a path names one of the temporary files that `atomic_write` creates.
 
-    >>> is_temporary("out/.model.pt.5f3a9c01.partial"), is_temporary("out/model.partial")
+    >>> is_temporary("out/.model.pt.5f3a9c01.partial"), is_temporary("out/.model.partial")
     (True, False)
     """
-    name = os.path.basename(path)
-    return name.startswith(".") and name.endswith(".partial")
+    return bool(re.fullmatch(r"\..+\.[0-9a-f]{8}\.partial", os.path.basename(path)))
 
 
 def replace_file(

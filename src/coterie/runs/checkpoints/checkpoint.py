@@ -199,7 +199,7 @@ def must_match_digests(job: Job, meta: Mapping[str, Any]) -> bool:
 
 
 def has_changed_order(order_digest: int, job: Job, meta: Mapping[str, Any]) -> bool:
-    """Return whether a run would resume on other samples than its checkpoint had."""
+    """Return whether the samples or their order have changed since the checkpoint was saved."""
     return must_match_digests(job, meta) and meta.get("order_digest") not in (None, order_digest)
 
 

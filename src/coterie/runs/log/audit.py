@@ -191,7 +191,7 @@ class _TrainingRecord:
             self.learners = mapping_of(event, "pupils") or self.learners
 
     def inherited(self, data_epoch: int, num_train: int) -> tuple[Span, ...]:
-        """Return the samples of an epoch that the parent had trained on before this run began."""
+        """Return the samples of an epoch that precede the checkpoint this run started from."""
         remaining = mapping_of(self.first_run or {}, "remaining").get(str(data_epoch))
         return () if remaining is None else _missing_and_repeated(remaining, num_train)[0]
 

@@ -82,7 +82,7 @@ class Run(Record, kind="run"):
     parent: Mapping[str, Any] = OPTIONAL
     """The `folder`, `step` and `sha256` of the weights from which the run has started."""
     remaining: Mapping[str, Sequence[Sequence[int]]] = OPTIONAL
-    """The spans of samples that each unfinished epoch lacks, if a run with a parent resumes."""
+    """In a resumed run with a `parent`, the ranges of samples still to train on in each epoch."""
     settings: Mapping[str, Any] = OPTIONAL
     """The settings of a tracked script that runs alone."""
     model: str = OPTIONAL

@@ -98,7 +98,7 @@ def _for_one_device(package: Any, script: AdaptedScript, options: dict[str, Any]
 
 
 def _count(devices: int | str | Sequence[int]) -> int:
-    """Return how many devices the Trainer's argument names. "All that there are" counts as one.
+    """Return the number of devices in `Trainer(devices=...)`, or 1 for "auto" and -1.
 
     >>> _count(4), _count("4"), _count("0, 2"), _count([1]), _count("auto"), _count(-1)
     (4, 4, 2, 1, 1, 1)
@@ -111,7 +111,10 @@ def _count(devices: int | str | Sequence[int]) -> int:
 
 
 def _check_devices(script: AdaptedScript, num_devices: int) -> None:
-    """Keep a script for several devices from training with the batch size of one."""
+    """Use real ranks for a Trainer with several devices, or raise JobError if their number differs.
+
+    Under DDP, each device has its own batch, so shared batches would shrink the global batch.
+    """
     if num_devices <= 1:
         return
     job = script.context.job

@@ -284,9 +284,9 @@ class FolderHub:
         return os.path.lexists(self.files.project / name)
 
     def _doubt_parts(self, name: str, peer: _Peer) -> None:
-        """Find the checkpoints that may lack the part of a lost machine.
+        """Find the checkpoints that may lack the shards of the ranks on a lost machine.
 
-        If its ranks have saved parts before, the run fails unless the script saves the newest
+        If its ranks have saved shards before, the run fails unless the script saves the newest
         checkpoint again. Otherwise no record shows whether they save any, so the folders that were
         written recently are only remembered for `finish`.
         """
