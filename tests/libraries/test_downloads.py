@@ -28,7 +28,7 @@ from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
 from tests.support.llm.hub_cache import empty_machine as empty_machine
 from tests.support.llm.hub_cache import save_model
-from tests.support.llm.hub_weights import COMMIT, constants, use_endpoint
+from tests.support.llm.hub_weights import COMMIT, constants, use_endpoint, wait_for_downloads
 from tests.support.llm.hub_weights import hub as hub
 
 CONTENT = bytes(range(256)) * 16
@@ -280,6 +280,7 @@ def test_a_file_that_cannot_be_downloaded_is_not_taken_for_absent(hub):
         "index.json": lambda: hub_files("org/base", COMMIT),
         "00001-of": lambda: load_model("org/base"),
     }.items():
+        wait_for_downloads()  # One of the previous case would put the next file into the cache.
         shutil.rmtree("hub", ignore_errors=True)
         hub.faults = {file: [503] * FOREVER}
         with pytest.raises(DownloadError, match="responds with status 503"):

@@ -91,6 +91,13 @@ def use_endpoint(endpoint, monkeypatch):
     monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
 
 
+def wait_for_downloads():
+    """A failed download does not wait for the others, which go on sending requests and writing."""
+    for thread in threading.enumerate():
+        if thread.name == "download":
+            thread.join()
+
+
 @pytest.fixture
 def hub(monkeypatch):
     with ThreadingHTTPServer(("127.0.0.1", 0), HubHandler) as server:
@@ -106,8 +113,5 @@ def hub(monkeypatch):
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
-        # A failed download does not wait for the others, whose retries would reach the next test.
-        for thread in threading.enumerate():
-            if thread.name == "download":
-                thread.join()
+        wait_for_downloads()
         server.shutdown()
