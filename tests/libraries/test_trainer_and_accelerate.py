@@ -29,6 +29,13 @@ def test_trainer_stops_early_and_loads_the_best_model_although_the_saving_agent_
     assert "global batch size of 10 (2 accumulated batches of 5)" in str(runs.events())
 
 
+def test_the_next_main_process_shows_the_line_that_the_lost_one_has_not_logged(runs: Runs):
+    options = {"kills": ["log 14"], "averages": False, "logging_steps": 2, "max_steps": 20}
+    runs.compare(TRAINER, options)
+    said = [event["text"] for event in runs.events() if event["kind"] == "said"]
+    assert "".join(said).count("'grad_norm'") == 10
+
+
 @pytest.mark.parametrize("own_loss", [False, True])
 def test_accelerate_repeats_the_step_in_which_the_main_process_dies(runs: Runs, own_loss: bool):
     runs.compare(ACCELERATE, {"kills": [4], "own_loss": own_loss})

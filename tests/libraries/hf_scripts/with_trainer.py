@@ -22,6 +22,11 @@ class Trainer(transformers.Trainer):
         common.die_once(output_dir.rpartition("/")[2])
         super()._save(output_dir, state_dict)
 
+    def log(self, logs, start_time=None):
+        if self.state.is_world_process_zero:
+            common.die_once(f"log {self.state.global_step}")
+        super().log(logs, start_time)
+
     def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
         if self.state.global_step >= changes_at:
             return model(**inputs).loss.sqrt()
@@ -35,7 +40,7 @@ class_weights, checkpoint = OPTIONS.pop("class_weights", None), OPTIONS.pop("res
 changes_at = OPTIONS.pop("changes_at", float("inf"))
 if checkpoint == "latest":
     checkpoint = any(OUT.glob("checkpoint-*"))
-callbacks = [Average()] if common.KILLS else []
+callbacks = [Average()] if OPTIONS.pop("averages", common.KILLS) else []
 if patience := OPTIONS.pop("patience", 0):
     callbacks.append(transformers.EarlyStoppingCallback(patience))
 rows = common.Stream() if OPTIONS.pop("stream", False) else common.make_rows(21)

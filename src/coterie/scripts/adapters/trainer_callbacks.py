@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor, nn
@@ -58,19 +60,51 @@ def _runs_user_code(callback: object, event: str) -> bool:
     return not str(getattr(callback, event).__module__).startswith("transformers.")
 
 
+@contextmanager
+def going_back(state: Any, step: int, epoch: float | None) -> Iterator[None]:
+    """Let the log's history and trackers see the step to which an entry belongs."""
+    now = state.global_step, state.epoch
+    state.global_step, state.epoch = step, epoch
+    try:
+        yield
+    finally:
+        state.global_step, state.epoch = now
+
+
 class Reporters:
-    """Keeps events from reporting callbacks, and starts those once this agent is the first."""
+    """Keeps events from reporting callbacks, and starts those once this agent is the first.
+
+    The first agent may be lost before it has reported a log entry, so its successor repeats the
+    latest entries.
+    """
 
     def __init__(self, handler: Any) -> None:
         self._handler = handler
         self._held: list[Callable[[], object]] = []  # the events before the first step
+        self._entries: list[tuple[int, Callable[[], object]]] = []  # with the round before each
+
+    def keep_entry(self, deliver: Callable[[], Any], state: Any, committed_round: int) -> None:
+        """Keep the event of a log entry that this agent has left to the first one."""
+        step, epoch = state.global_step, state.epoch
+
+        def repeat() -> None:
+            with going_back(state, step, epoch):
+                deliver()
+
+        self._entries.append((committed_round, repeat))
+
+    def forget_entries(self, before_round: float = math.inf) -> None:
+        """Forget the entries that the first agent has reported."""
+        self._entries = [each for each in self._entries if each[0] >= before_round]
 
     def send(self, deliver: Callable[[], Any], is_first: bool | None) -> Any:
         """Deliver an event. `is_first` is None while the group is not yet known."""
         if is_first is None:
             self._held.append(deliver)
         elif is_first:
-            held, self._held = self._held, []
+            held = [*self._held, *(repeat for _, repeat in self._entries)]
+            self._held = []
+            self.forget_entries()
             for event in held:
                 self._send_to(event, to_reporters=True)
             return deliver()

@@ -11,7 +11,7 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from itertools import count
 from typing import Any, TypedDict
 
@@ -21,7 +21,7 @@ from coterie.cluster.transport.control.step_losses import StepLosses, StepPart, 
 from coterie.errors import TrainingError
 from coterie.scripts.adapters.shared_steps import SharedSteps
 from coterie.scripts.adapters.step_gradient import Part
-from coterie.scripts.adapters.trainer_callbacks import as_plain
+from coterie.scripts.adapters.trainer_callbacks import as_plain, going_back
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.tasks.loss_weights import own_loss_weight
 
@@ -270,21 +270,11 @@ class TrainerLogs:
         logs, args, options = interval["entry"]
         logs["loss"] = self._take_means()
         if not self._has_gap:
-            with self._going_back(interval):
+            state = self._trainer.state
+            step = state.global_step - self._steps.number + interval["stop"]
+            with going_back(state, step, interval["epoch"]):
                 self._log(logs, *args, **options)
         self._has_gap = False
-
-    @contextmanager
-    def _going_back(self, interval: Interval) -> Iterator[None]:
-        """Let the log's history and trackers see the step to which an entry belongs."""
-        state = self._trainer.state
-        step, epoch = state.global_step, state.epoch
-        state.global_step -= self._steps.number - interval["stop"]
-        state.epoch = interval["epoch"]
-        try:
-            yield
-        finally:
-            state.global_step, state.epoch = step, epoch
 
     def state_dict(self) -> dict[str, Any]:
         """Return what another script needs to continue the logs."""

@@ -197,6 +197,7 @@ class TrainerLoop(AcceleratedTraining):
 
     def _describe(self) -> LoopStatus:
         trainer = self.trainer
+        self._reporters.forget_entries()  # A main process that hands over its role has caught up.
         obstacle = "the script pushes its model to the Hub" if trainer.args.push_to_hub else ""
         for tracker in filter(is_tracker, trainer.callback_handler.callbacks):
             obstacle = f"another agent could not continue the log of {type(tracker).__name__}"
@@ -315,6 +316,8 @@ class TrainerLoop(AcceleratedTraining):
         if event == "on_step_end" and not steps.is_catching_up:
             self._logs.after_step(needs_counters=self._may_read_tokens())
         control = self._reporters.send(deliver, is_first)
+        if not (is_first or steps.is_catching_up):
+            self._leave_to_first(event, deliver)
         if steps.is_catching_up:
             vars(control).update(dict.fromkeys(DECISIONS, False))
             control.should_training_stop = state.global_step >= state.max_steps
@@ -328,6 +331,15 @@ class TrainerLoop(AcceleratedTraining):
         if event in ("on_step_end", "on_epoch_end") and uses_weights and not control.should_log:
             self._logs.close()  # Earlier entries precede the evaluation, and enter the checkpoint.
         return control
+
+    def _leave_to_first(self, event: str, deliver: Callable[[], Any]) -> None:
+        """Keep a log entry until the first agent has taken part in a later round."""
+        committed_round = self.me.member.committed_round if self.me.member else 0
+        if event == "on_log":
+            self._reporters.keep_entry(deliver, self.trainer.state, committed_round)
+        elif event == "on_step_end":
+            # In timed rounds, each agent logs at its own time, which may be in the next round.
+            self._reporters.forget_entries(committed_round - self.me.is_timed)
 
     def _may_read_tokens(self) -> bool:
         counts_tokens = self.trainer.args.include_num_input_tokens_seen not in ("no", False)
