@@ -228,8 +228,8 @@ def test_a_step_on_two_agents_costs_little_more_than_a_plain_one(gpu, desk, kind
     for steps in agents:
         # Checkpoints and measurements fall between some of the steps.
         usual = sorted(steps, key=lambda step: (step.waits, step.launches))[2]
-        # A script's agents also read the outputs of its model, and a checksum of the inputs.
-        max_waits = (10 if "int8" in strategy else 9) + (0 if kind == "job" else 2)
+        # A script's agents also read its model's outputs, and checksums of inputs and gradients.
+        max_waits = (9 if "int8" in strategy else 8) + (0 if kind == "job" else 3)
         assert usual.waits <= max_waits, usual.places
         assert usual.launches <= 1.2 * expected
         limit_bytes = (0.3 if "int8" in strategy else 1.01) * GRADIENT_BYTES

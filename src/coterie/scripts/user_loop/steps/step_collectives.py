@@ -121,10 +121,12 @@ class StepCollectives:
         """Time a wait for the other agents, and leave the block if one of them has failed."""
         # After a failure, streamed gradients could be mistaken for the sums that were left out.
         self.member.learner.edits_gradients = True
-        began_s = self._execute(effects.Now())
+        # The data is already in main memory, so the device has no earlier work to finish.
+        now = effects.Now(awaits_device=False)
+        began_s = self._execute(now)
         try:
             yield
         except Aborted:
             self._aborted_version = self.member.membership.version
         finally:
-            self.member.waited_s += self._execute(effects.Now()) - began_s
+            self.member.waited_s += self._execute(now) - began_s
