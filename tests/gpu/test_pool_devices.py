@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from tests.support.process_checks import wait_until
+
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MODEL = """
@@ -66,25 +68,31 @@ def run_in_pool(gpu, desk, tmp_path_factory):
         assert submitted.code == 0, submitted.err
         desk.start("pool", "--listen", "127.0.0.1:0")
         (ended,) = desk.run("wait", "--json").answer["jobs"]
-        *usable, old = desk.run("queue", "--json").answer["devices"]
-        assert "has no kernels" in old["held"]
-        return ended, sum("device error" in each["held"] for each in usable)
+        return ended
 
     return run
+
+
+def count_broken(desk):
+    *usable, old = desk.run("queue", "--json").answer["devices"]
+    assert "has no kernels" in old["held"]
+    return sum("device error" in each["held"] for each in usable)
 
 
 @pytest.mark.parametrize(
     ("kind", "num_good"),
     [("task", 30), ("task", 0), ("script", 30), ("ranks", 30), ("split", 30), ("command", 30)],
 )
-def test_a_job_continues_on_another_gpu(run_in_pool, kind, num_good):
-    job, num_broken = run_in_pool(kind, "break_one_gpu()", num_good)
-    assert (job["state"], num_broken) == ("done", 1), job
+def test_a_job_continues_on_another_gpu(run_in_pool, desk, kind, num_good):
+    job = run_in_pool(kind, "break_one_gpu()", num_good)
+    assert job["state"] == "done", job
+    # The job does not wait for the test of the GPU that it has left.
+    wait_until(lambda: count_broken(desk) == 1)
 
 
 @pytest.mark.parametrize(
     "fault", ["inputs[torch.tensor([999]).cuda()].sum().item()", "inputs.new_empty(1 << 32)"]
 )
-def test_a_job_s_own_error_leaves_the_gpus_in_use(run_in_pool, fault):
-    job, num_broken = run_in_pool("task", fault, 30)
-    assert (job["state"], num_broken) == ("failed", 0), job
+def test_a_job_s_own_error_leaves_the_gpus_in_use(run_in_pool, desk, fault):
+    job = run_in_pool("task", fault, 30)
+    assert (job["state"], count_broken(desk)) == ("failed", 0), job
