@@ -179,6 +179,8 @@ def trainers(session: nox.Session) -> None:
     flags = ("HF_HUB_OFFLINE", "HF_HUB_DISABLE_TELEMETRY", "TRITON_INTERPRET")
     flags += ("UNSLOTH_DISABLE_STATISTICS", "UNSLOTH_FORCE_CPU")
     session.env.update(dict.fromkeys(flags, "1"))
+    # Unsloth would write the code that it generates into the repository.
+    session.env["UNSLOTH_COMPILE_LOCATION"] = os.path.abspath(session.create_tmp())
     run_tests(session, "tests/libraries/test_fast_trainers.py", "tests/libraries/test_trl.py")
 
 
