@@ -77,15 +77,18 @@ def assert_complete(run):
 
 
 def used_bytes(node):
-    """Return a node's resident memory. Pages that a fork shares with its parent count once."""
+    """Return a node's resident memory. Like a cgroup, it counts shared pages once."""
     total_bytes = 0
+    library_bytes = 0
     for process in node.processes():
         with suppress(psutil.NoSuchProcess):
             if process.name().startswith("slurm"):
                 continue
             is_fork = process.cmdline() == psutil.Process(process.ppid()).cmdline()
-            total_bytes += process.memory_full_info().uss if is_fork else process.memory_info().rss
-    return total_bytes
+            memory = process.memory_full_info()
+            total_bytes += memory.uss if is_fork else memory.rss - memory.shared
+            library_bytes = max(library_bytes, memory.shared)
+    return total_bytes + library_bytes
 
 
 def await_most_used_bytes(slurm, job):
