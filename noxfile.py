@@ -152,7 +152,8 @@ def applications(session: nox.Session) -> None:
 def grpc(session: nox.Session) -> None:
     """The gRPC clients of Triton and TensorFlow Serving, which pin other versions of protobuf."""
     extend_base(session)
-    session.install("--no-compile", "tensorflow-cpu==2.22.1", "tritonclient[grpc]==2.76.0")
+    clients = ("tensorflow-cpu==2.22.1", "tritonclient[grpc]==2.76.0")
+    session.install("--no-compile", *clients, "numpy<2.6")  # TensorFlow fails to import with 2.6.
     # Its dependencies would install a second TensorFlow.
     session.install("--no-deps", "tensorflow-serving-api==2.22.0")
     session.env["WARM_START"] = "off"
