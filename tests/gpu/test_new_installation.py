@@ -115,5 +115,4 @@ def test_a_hub_task_predicts(desk):
     config = transformers.BertConfig(**TINY_ENCODER, vocab_size=64, id2label=labels)
     transformers.BertForTokenClassification(config).save_pretrained(desk.folder / "model")
     (desk.folder / "news.txt").write_text("1 2 3\n")
-    _, _, *words = readme_words("predict")
-    assert DEVICE in succeed(desk, "predict", "./model", *words)
+    assert DEVICE in succeed(desk, "predict", "./model", "news.txt", "--outputs", "entities")

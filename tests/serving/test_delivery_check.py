@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ import coterie
 from coterie.config.job import parse_job
 from coterie.launch.federate import launch_federation
 from coterie.launch.start.choose_trainer import launch
+from coterie.runs.folder.delivery import is_undeliverable
 from coterie.serving.loading import delivery
 from tests.split.threads import use_threads
 from tests.support.commands import coterie as command
@@ -137,3 +139,14 @@ def test_the_check_does_not_run_the_callers_script_again():
     Path("own.py").write_text(SCRIPT)
     done = subprocess.run([sys.executable, "own.py"], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["1"]
+
+
+@pytest.mark.parametrize("kind", [torch.AcceleratorError, torch.OutOfMemoryError, TypeError])
+def test_only_the_delivered_model_s_own_error_counts_as_a_difference(tmp_path, kind):
+    def fail(module):
+        raise kind("It has failed.")
+
+    source = SimpleNamespace(path=tmp_path, learner="")
+    with delivery.checking():
+        delivery.compare(source, delivery.Probe(fail), [torch.zeros(1)], trunk)
+    assert is_undeliverable(tmp_path) == (kind is TypeError)

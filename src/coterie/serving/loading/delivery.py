@@ -27,7 +27,7 @@ from coterie.config.hub_specs import HubSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.debug_log import log_fallback
 from coterie.errors import CheckpointError
-from coterie.machine.compute.torch_device import fork_random_state, free_bytes, is_out_of_memory
+from coterie.machine.compute.torch_device import fork_random_state, free_bytes, is_machine_error
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.runs.folder.delivery import record_verdict
 from coterie.runs.signature import Signature
@@ -152,8 +152,10 @@ def _differs(probe: Probe, expected: Sequence[Tensor], build: Callable[[], nn.Mo
         return True
     try:
         found = probe.outputs_of(delivered)
-    except Exception as error:  # The trained model has accepted the same inputs.
-        return not is_out_of_memory(error)
+    except Exception as error:
+        if is_machine_error(error):  # A full or broken device says nothing about the model.
+            raise
+        return True  # The trained model has accepted the same inputs.
     if probe.are_close(expected, found):
         return False
     # A random model also differs from itself.
