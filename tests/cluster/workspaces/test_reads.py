@@ -257,7 +257,7 @@ def test_code_that_was_not_frozen_is_named_if_it_has_changed(is_edited):
     code = "import sys; sys.path.append('../common'); import net, train"
     run(job, *python(code), has_filter=False, is_at_home=True)
     told = job.end()
-    assert "net.py that was saved after its submission" in told if is_edited else not told
+    assert "net.py, it has used the version saved after" in told if is_edited else not told
 
 
 @pytest.mark.slow

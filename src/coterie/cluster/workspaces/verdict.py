@@ -32,7 +32,7 @@ OWN_OUTPUTS = "Give each job its own output files."
 DEVELOPER_MODE = "Turn on Developer Mode, without which Windows allows no links to files."
 # These differences leave the result as a direct run could have produced it.
 NOTES = {
-    "newer": "It has used the version of {names} that was saved after its submission.",
+    "newer": "If it has read {names}, it has used the version saved after its submission.",
     "shared": "Another job has also written {names}. Each job's .files folder has its version.",
     "version": "It has run on {machine} with {names}, as machines.json in its run folder shows.",
 }
