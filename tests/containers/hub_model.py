@@ -38,7 +38,8 @@ def generated_text(folder, adapter=None):
 
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     model = transformers.AutoModelForCausalLM.from_pretrained(folder)
-    if adapter:
+    if adapter:  # It also stops at the token that ends a turn.
+        model.generation_config = transformers.GenerationConfig.from_pretrained(adapter)
         model = peft.PeftModel.from_pretrained(model, adapter)
     ids = tokenizer(PROMPT, return_tensors="pt").input_ids
     output = model.generate(input_ids=ids, do_sample=False, max_new_tokens=NUM_TOKENS)

@@ -54,7 +54,8 @@ def test_three_unequal_agents_learn_digits_while_one_is_killed_and_returns(finis
 
 def test_faster_agents_get_larger_shares(finished: Any, shared_desk: Any) -> None:
     shares = finished.answer["shares"]
-    assert sum(shares.values()) == demo.BATCH
+    if "Timed" not in finished.answer["strategy"]:  # Local steps have batch sizes of their own.
+        assert sum(shares.values()) == demo.BATCH
 
     # A busy machine gives the agents less than their quotas, so only the measured speeds count.
     decisions = [decision_from_event(e) for e in shared_desk.events() if e["kind"] == "decision"]

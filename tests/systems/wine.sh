@@ -25,10 +25,8 @@ install_python() {
   WINEDLLOVERRIDES='mscoree=;mshtml=' wine wineboot --init
   wine winecfg -v win10
   micromamba create --quiet --yes --prefix "$c/py" --platform win-64 -c conda-forge "python=$version" pip
-  # On Linux, micromamba puts pure Python packages where Linux would look for them.
-  mv "$c/py/lib/python$version"/site-packages/* "$c/py/Lib/site-packages/"
-  rm -r "$c/py/lib"
-  # Wine lacks a function that Python's WMI module calls, and a DLL that Rust extensions need.
+  # Wine lacks functions that shutil and the WMI module call, and a DLL that Rust extensions need.
+  echo 'import _winapi; del _winapi.CopyFile2' >"$c/py/Lib/sitecustomize.py"
   rm "$c/py/DLLs/_wmi.pyd"
   printf 'LIBRARY bcryptprimitives.dll\nEXPORTS\nProcessPrng = advapi32.SystemFunction036\n' \
     >"$folder/random.def"
