@@ -25,13 +25,14 @@ install_python() {
   WINEDLLOVERRIDES='mscoree=;mshtml=' wine wineboot --init
   wine winecfg -v win10
   micromamba create --quiet --yes --prefix "$c/py" --platform win-64 -c conda-forge "python=$version" pip
-  # Wine lacks functions that shutil and the WMI module call, and a DLL that Rust extensions need.
-  echo 'import _winapi; del _winapi.CopyFile2' >"$c/py/Lib/sitecustomize.py"
+  # Wine lacks a function that Python's WMI module calls, and a DLL that Rust extensions need.
   rm "$c/py/DLLs/_wmi.pyd"
   printf 'LIBRARY bcryptprimitives.dll\nEXPORTS\nProcessPrng = advapi32.SystemFunction036\n' \
     >"$folder/random.def"
   ld -m i386pep --shared -e 0 -o "$c/windows/system32/bcryptprimitives.dll" "$folder/random.def"
-  run_python 'C:\py\python.exe' -m venv --system-site-packages --without-pip 'C:\venv'
+  # It also lacks CopyFile2, which ntfs_links.py hides once the environment exists.
+  run_python 'C:\py\python.exe' -c 'import _winapi, venv; del _winapi.CopyFile2; venv.main()' \
+    --system-site-packages --without-pip 'C:\venv'
   touch "$folder/has-python$version"
 }
 
