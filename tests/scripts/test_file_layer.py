@@ -30,6 +30,7 @@ from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptSta
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit")
 BEST = Path("out/best.npy")
 OLD = b"trained"
+ONE = torch.ones(1)
 
 
 def with_open(path):
@@ -70,7 +71,8 @@ WRITERS = {
     "export": lambda path: torch.export.save(1, path),
 }
 if hasattr(torch.jit, "save"):
-    WRITERS["jit"] = lambda path: torch.jit.save(torch.jit.script(torch.nn.Identity()), path)
+    # PyTorch 2.9 cannot script a module under Python 3.14.
+    WRITERS["jit"] = lambda path: torch.jit.save(torch.jit.trace(torch.neg, ONE), str(path))
 every_writer = pytest.mark.parametrize("writer", WRITERS)
 
 
