@@ -30,7 +30,6 @@ from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptSta
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit")
 BEST = Path("out/best.npy")
 OLD = b"trained"
-ONE = torch.ones(1)
 
 
 def with_open(path):
@@ -70,9 +69,9 @@ WRITERS = {
     "safetensors-numpy": lambda path: safetensors.numpy.save_file({"w": np.ones(1)}, path),
     "export": lambda path: torch.export.save(1, path),
 }
-if hasattr(torch.jit, "save"):
-    # PyTorch 2.9 cannot script a module under Python 3.14.
-    WRITERS["jit"] = lambda path: torch.jit.save(torch.jit.trace(torch.neg, ONE), str(path))
+# PyTorch 2.9 cannot script a module under Python 3.14.
+if hasattr(torch.jit, "save") and torch.__version__ >= "2.10":
+    WRITERS["jit"] = lambda path: torch.jit.save(torch.jit.script(torch.nn.Identity()), path)
 every_writer = pytest.mark.parametrize("writer", WRITERS)
 
 
