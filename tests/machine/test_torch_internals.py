@@ -20,6 +20,9 @@ from coterie.machine.dependencies.torch_internals import defer_compiler, result_
 
 CLASSES = [c for c in vars(torch.optim).values() if inspect.isclass(c) and issubclass(c, Optimizer)]
 DENSE = [cls for cls in CLASSES if cls not in (Optimizer, torch.optim.SparseAdam)]
+needs_compiler = pytest.mark.skipif(
+    torch.__version__ < "2.10", reason="This version of torch has no compiler for Python 3.14"
+)
 
 
 @pytest.fixture
@@ -102,6 +105,7 @@ assert graphs and weight.item() == before - 0.5
 
 @pytest.mark.slow
 @pytest.mark.processes
+@needs_compiler
 def test_an_agent_loads_the_compiler_only_for_who_compiles():
     subprocess.run([sys.executable, "-c", PROGRAM], check=True)
 
@@ -175,6 +179,7 @@ def test_a_scaler_unscales_for_the_mixin_even_if_the_optimizer_is_fused():
     assert seen == [8.0, 1.0]
 
 
+@needs_compiler
 def test_a_compiled_module_is_unwrapped():
     module = nn.Linear(1, 1)
     compiled = torch.compile(module, backend="eager")
