@@ -191,9 +191,10 @@ class ProjectOffer:
                 yield True, text
 
     def missed_result(self) -> str:
-        """Return an error if the script needed an earlier run's file that was not sent, or "".
+        """Return an error message if the script needed an earlier run's file that was not sent.
 
-        Call this at the end, because a file that the script has since written again does not count.
+        The message is empty otherwise. Call this at the end, because a file that the script has
+        since written again does not count.
         """
         sought = [*self._sought_results.items()]
         return next((text for name, text in sought if self._is_result(name)), "")

@@ -1,4 +1,4 @@
-"""Exits the process in cases where Python's own shutdown would hang, abort or complain."""
+"""Exits without Python's shutdown if that would hang, abort or print warnings about leaks."""
 
 from __future__ import annotations
 

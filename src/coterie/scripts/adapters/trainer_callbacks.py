@@ -62,7 +62,7 @@ def _runs_user_code(callback: object, event: str) -> bool:
 
 @contextmanager
 def going_back(state: Any, step: int, epoch: float | None) -> Iterator[None]:
-    """Let the log's history and trackers see the step to which an entry belongs."""
+    """Temporarily set a `TrainerState` to the step and epoch of an earlier log entry."""
     now = state.global_step, state.epoch
     state.global_step, state.epoch = step, epoch
     try:
@@ -72,10 +72,10 @@ def going_back(state: Any, step: int, epoch: float | None) -> Iterator[None]:
 
 
 class Reporters:
-    """Keeps events from reporting callbacks, and starts those once this agent is the first.
+    """Runs the callbacks for progress bars and experiment trackers only in the main process.
 
-    The first agent may be lost before it has reported a log entry, so its successor repeats the
-    latest entries.
+    The main process is the group's first agent. It may be lost before it has written a log entry,
+    so the agent that takes over writes the latest entries again.
     """
 
     def __init__(self, handler: Any) -> None:
@@ -84,7 +84,7 @@ class Reporters:
         self._entries: list[tuple[int, Callable[[], object]]] = []  # with the round before each
 
     def keep_entry(self, deliver: Callable[[], Any], state: Any, committed_round: int) -> None:
-        """Keep the event of a log entry that this agent has left to the first one."""
+        """Save an `on_log` call, to repeat it if this agent becomes the main process."""
         step, epoch = state.global_step, state.epoch
 
         def repeat() -> None:
@@ -94,7 +94,7 @@ class Reporters:
         self._entries.append((committed_round, repeat))
 
     def forget_entries(self, before_round: float = math.inf) -> None:
-        """Forget the entries that the first agent has reported."""
+        """Drop the saved `on_log` calls from before a round, or all of them by default."""
         self._entries = [each for each in self._entries if each[0] >= before_round]
 
     def send(self, deliver: Callable[[], Any], is_first: bool | None) -> Any:

@@ -333,13 +333,14 @@ class TrainerLoop(AcceleratedTraining):
         return control
 
     def _leave_to_first(self, event: str, deliver: Callable[[], Any]) -> None:
-        """Keep a log entry until the first agent has taken part in a later round."""
+        """Save `on_log` calls until a later round shows that the main process has made them."""
         committed_round = self.me.member.committed_round if self.me.member else 0
         if event == "on_log":
             self._reporters.keep_entry(deliver, self.trainer.state, committed_round)
         elif event == "on_step_end":
             # In timed rounds, each agent logs at its own time, which may be in the next round.
-            self._reporters.forget_entries(committed_round - self.me.is_timed)
+            oldest_round = committed_round - 1 if self.me.is_timed else committed_round
+            self._reporters.forget_entries(oldest_round)
 
     def _may_read_tokens(self) -> bool:
         counts_tokens = self.trainer.args.include_num_input_tokens_seen not in ("no", False)
