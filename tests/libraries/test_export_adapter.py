@@ -7,7 +7,10 @@ from pathlib import Path
 import pytest
 
 from coterie.config.language_model import LoraSpec
+from coterie.data.pretrained.adapter_folder import apply_adapter
+from coterie.llm.export.adapter import lora_layers_of, save_adapter
 from coterie.llm.training.lora_targets import with_adapter
+from tests.libraries.families import family_config
 from tests.support.llm.chats import byte_tokenizer, transformers
 from tests.support.llm.exports import export
 from tests.support.llm.language_task import tiny
@@ -53,3 +56,25 @@ def test_an_adapter_keeps_the_special_tokens_that_only_the_type_of_its_base_impl
     assert export("tuned", "--out", "out").exit_code == 0
     tokenizer = transformers.AutoTokenizer.from_pretrained("out")
     assert tokenizer.bos_token == tokenizer.eos_token == "<|endoftext|>"
+
+
+def with_shared_experts():
+    """Return a model whose dense layers have the same names as the weights of its experts."""
+    return transformers.AutoModelForCausalLM.from_config(family_config("deepseek-v3"))
+
+
+def test_an_adapter_with_shortened_names_gets_no_further_layers():
+    trained = with_adapter(with_shared_experts(), LoraSpec(rank=2))
+    trained.save_pretrained("short")
+    assert "down_proj" in trained.active_peft_config.target_modules
+    opened = apply_adapter(with_shared_experts(), Path("short"))
+    assert lora_layers_of(opened).keys() == lora_layers_of(trained).keys()
+
+
+def test_peft_opens_an_exported_adapter_without_adapting_experts():
+    import peft
+
+    trained = with_adapter(with_shared_experts(), LoraSpec(rank=2))
+    save_adapter(trained, with_shared_experts(), lambda name: name, Path("exported"))
+    opened = peft.PeftModel.from_pretrained(with_shared_experts(), "exported")
+    assert lora_layers_of(opened).keys() == lora_layers_of(trained).keys()

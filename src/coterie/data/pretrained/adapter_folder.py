@@ -101,6 +101,24 @@ def _check_vocabulary(base: Any, folder: Path) -> None:
             )
 
 
+def exact_config(base: nn.Module, folder: Path) -> Any:
+    """Read an adapter's configuration, and keep its names of layers from standing for experts.
+
+    PEFT shortens the names that it saves, but when it loads `down_proj`, it also adapts the fused
+    experts of that name. With its parent, as in `mlp.down_proj`, a name stands only for layers.
+    """
+    import peft
+
+    config = peft.PeftConfig.from_pretrained(str(folder))
+    names = getattr(config, "target_modules", None)
+    if isinstance(names, set) and any(each.ndim == 3 for each in base.parameters()):
+        paths = (name.split(".") for name, _ in base.named_modules())
+        matched = [path for path in paths if path[-1] in names]
+        unmatched = names - {path[-1] for path in matched}
+        config.target_modules = unmatched | {".".join(path[-2:]) for path in matched}
+    return config
+
+
 @without_hub_kernels()  # PEFT imports bitsandbytes.
 def apply_adapter(base: nn.Module, folder: Path) -> nn.Module:
     """Add a stored adapter to a model, or raise JobError if a weight is missing or left over."""
@@ -113,7 +131,7 @@ def apply_adapter(base: nn.Module, folder: Path) -> nn.Module:
             warnings.filterwarnings("ignore", ".*_pattern keys")  # PEFT adds them for experts
             warnings.filterwarnings("ignore", ".*ensure_weight_tying")  # advice for its creator
             module: nn.Module = peft.PeftModel.from_pretrained(
-                base, str(folder), torch_device="cpu"
+                base, str(folder), config=exact_config(base, folder), torch_device="cpu"
             )
     except (ValueError, RuntimeError, TypeError, KeyError) as error:
         raise adapter_mismatch(folder, f"{quoted(error):.300}") from error

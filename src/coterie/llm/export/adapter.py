@@ -12,7 +12,12 @@ import torch
 from safetensors.torch import load, save_file
 from torch import Tensor, nn
 
-from coterie.data.pretrained.adapter_folder import BITS_KEY, PEFT_PREFIX, apply_adapter
+from coterie.data.pretrained.adapter_folder import (
+    BITS_KEY,
+    PEFT_PREFIX,
+    apply_adapter,
+    exact_config,
+)
 from coterie.data.pretrained.model_files import ADAPTER_WEIGHTS_FILE
 from coterie.errors import JobError
 from coterie.llm.export.merge import MERGE_TOLERANCE
@@ -125,6 +130,7 @@ def save_adapter(
         state = peft.get_peft_model_state_dict(model, save_embedding_layers=False)
         weights = {PEFT_PREFIX + rename(n.removeprefix(PEFT_PREFIX)): v for n, v in state.items()}
         save_file(weights, folder / ADAPTER_WEIGHTS_FILE, {"format": "pt"})
+    exact_config(named, folder).save_pretrained(str(folder))
     if bits in (4, 8):
         path = folder / ADAPTER_WEIGHTS_FILE
         save_file(load(path.read_bytes()), path, {"format": "pt", BITS_KEY: str(bits)})
