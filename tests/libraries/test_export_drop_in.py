@@ -21,6 +21,7 @@ from coterie.llm.models.model import adapter_weights, load_base
 from coterie.llm.training.lora_targets import with_adapter
 from coterie.runs.checkpoints import checkpoint
 from coterie.training.sharded_state import ShardedState
+from tests.libraries.architectures import save_architecture
 from tests.libraries.families import save_family, transformers
 from tests.libraries.quantized_checkpoints import dequantized, named_class, save_quantized
 from tests.support.llm.exports import export
@@ -126,6 +127,19 @@ def test_only_trained_tensors_change(version, lora):
     for name in (*kept, "tokenizer_config.json", "generation_config.json"):
         assert (OUT / name).read_bytes() == (BASE / name).read_bytes()
     assert not any((OUT / name).exists() for name in (*stale, "pytorch_model.bin.index.json"))
+
+
+@pytest.mark.parametrize(
+    "lora", [2, {"rank": 2, "modules": ["in_proj"], "full_modules": ["lm_head"]}]
+)
+def test_a_model_that_is_no_longer_tied_has_each_weight_that_was_tied(lora):
+    save_architecture("zamba", BASE)  # Its blocks share weights, and so does its head.
+    trained = write_run(lora=lora)
+    exported("tuned", "--merge")
+    load = transformers.AutoModelForCausalLM.from_pretrained
+    merged, report = load(OUT, output_loading_info=True)
+    assert not report["missing_keys"]
+    assert_same_logits(merged, trained)
 
 
 def test_adapted_experts_are_written_apart_again():

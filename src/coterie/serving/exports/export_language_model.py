@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -217,14 +218,22 @@ class _Trained:
         return model
 
     def _untie(self, pretrained: TensorFiles) -> dict[str, ReadRows]:
-        """Untie the weights that an adapter has changed or copied, and return their readers."""
+        """Untie all weights if an adapter has changed a tied one, and return their readers.
+
+        Transformers has one setting for all ties, and would draw the omitted weights at random.
+        """
+        names_of = defaultdict(list)
+        for name, tensor in self.named.named_parameters(remove_duplicate=False):
+            names_of[tensor].append(name)
+        tied = {tensor: names for tensor, names in names_of.items() if len(names) > 1}
         state = self.named.state_dict(keep_vars=True)
         changed = [*self.weights, *lora_layers_of(self.adapter)] if self.adapter else []
+        if not any(state[self.rename(name)] in tied for name in changed):
+            return {}
         untied: dict[str, ReadRows] = {}
-        for tensor in {state[self.rename(name)] for name in changed}:
-            names = [name for name, each in state.items() if each is tensor]
-            for name in names if len(names) > 1 else ():
-                stored = next(each for each in names if each in pretrained.index)
+        for tensor, names in tied.items():
+            stored = next(each for each in names if each in pretrained.index)
+            for name in names:
                 untied[name] = pretrained.places[stored].read
                 owner, _, attribute = name.rpartition(".")
                 setattr(self.named.get_submodule(owner), attribute, nn.Parameter(tensor.data))
