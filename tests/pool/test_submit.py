@@ -10,6 +10,9 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
+from coterie.cluster.transport.pairing.exchange import Identity
+from coterie.cluster.transport.pairing.store import PairingStore, StoredPairing
+from coterie.cluster.transport.pairing.tls import OwnKey, PinnedKeys
 from coterie.cluster.workspaces.consent import Consent
 from coterie.config.job import dump_job, parse_job
 from coterie.config.user_code import read_sources
@@ -267,6 +270,20 @@ def test_a_machine_that_cannot_run_a_command_is_refused_at_once(project, facts, 
     assert message in command("submit", "--on", "laptop", "python", "shop.py", code=2)["error"]
     assert not Queue().entries()
     command("submit", "--on", "laptop", "--on", "copy", "python", "shop.py")
+
+
+def test_a_paired_machine_can_be_named_before_it_reports_its_devices(
+    project, tmp_path_factory, monkeypatch
+):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path_factory.mktemp("settings")))
+    words = ("submit", "--on", "laptop", "python", "shop.py")
+    assert "no machine laptop" in command(*words, code=2)["error"]
+    keys = PinnedKeys(own=OwnKey.make(True), peer_certificate=OwnKey.make(False).certificate)
+    PairingStore().add(
+        StoredPairing(id="ab", peer=Identity(name="laptop"), keys=keys, role="agent")
+    )
+    command(*words)
+    assert len(Queue().entries()) == 1
 
 
 def test_a_sweep_is_found_by_the_name_that_it_was_given(project):

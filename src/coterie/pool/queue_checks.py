@@ -42,15 +42,23 @@ def ordered_after(submission: Submission, earlier: Sequence[Entry]) -> Submissio
 
 def chosen_devices(queue: Queue, names: Sequence[str]) -> list[dict[str, Any]]:
     """Return what is known about the devices that `--on` names."""
-    added = {host.name for host in Hosts(queue.folder).all()}
     devices = queue.devices()
     chosen = []
     for name in names:
         found = [d for d in devices if name in (d["name"], d.get("site", {}).get("machine"))]
-        if not (found or name in added):
+        if not (found or name in _member_names(queue)):
             raise JobError(f"The pool has no machine {name}. List its machines with: coterie queue")
-        chosen += found or [{"name": name}]
+        # Until a machine reports its devices, it might be able to run any job.
+        chosen += found or [{"name": name, "accepts_code": True, "has_files": True}]
     return chosen
+
+
+def _member_names(queue: Queue) -> set[str]:
+    """Return the names of the added and the paired machines."""
+    from coterie.cluster.transport.pairing.store import PairingStore  # It is slow to import.
+
+    added = {host.name for host in Hosts(queue.folder).all()}
+    return added | {each.peer.name for each in PairingStore().pairings("agent")}
 
 
 def check_not_queued(queue: Queue, resumed: Path | None) -> None:
