@@ -182,7 +182,10 @@ def trainers(session: nox.Session) -> None:
     session.env.update(dict.fromkeys(flags, "1"))
     # Unsloth would write the code that it generates into the repository.
     session.env["UNSLOTH_COMPILE_LOCATION"] = os.path.abspath(session.create_tmp())
-    run_tests(session, "tests/libraries/test_fast_trainers.py", "tests/libraries/test_trl.py")
+    # On a CPU, this TRL needs Triton's interpreter, in which sixty steps of DPO take minutes.
+    too_long = "test_an_agent_that_returns_to_dpo_receives_the_moving_reference_model"
+    scripts = ("tests/libraries/test_fast_trainers.py", "tests/libraries/test_trl.py")
+    run_tests(session, *scripts, f"--deselect=tests/libraries/test_trl.py::{too_long}")
 
 
 @nox.session(tags=["system"])
