@@ -26,6 +26,7 @@ from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.tasks.loss_weights import own_loss_weight
 
 MAX_OPEN_STEPS = 200  # after which the figures are combined even without a log
+NUM_KEPT_STEPS = 200  # after their log, because a slower agent may ask a new coordinator for them
 POLL_INTERVAL_S = 1.0
 MAX_ATTEMPTS = 2  # with all agents, for steps whose parts were lost together with a coordinator
 TRL_TOKENS = "num_tokens"  # the only metric of TRL that is a running total
@@ -146,7 +147,7 @@ class TrainerLogs:
         self._trainer = trainer
         self._log = log
         self.figures = TrainerFigures(trainer)
-        self._own = StepLosses()  # of the steps whose figures are not yet known
+        self._own = StepLosses()  # of the steps whose figures some agent may still need
         self._sent_version = 0
         self._request_numbers = count()
         self._polled_s = 0.0
@@ -239,7 +240,7 @@ class TrainerLogs:
             if totals is None and self._pending[0]["num_attempts"] < MAX_ATTEMPTS:
                 break
             interval = self._pending.pop(0)
-            self._own.forget_before(interval["stop"])
+            self._own.forget_before(interval["stop"] - NUM_KEPT_STEPS)
             self._has_gap |= totals is None
             if totals is not None:
                 self._add(totals)
