@@ -333,11 +333,15 @@ def _check_drop_in(merged, base, max_changed):
     if missing := {each.name for each in base.iterdir()} - {each.name for each in merged.iterdir()}:
         raise Differs(f"The merged folder lacks {min(missing)}.")
     found, expected = (json.loads((each / "config.json").read_text()) for each in (merged, base))
-    if expected["model_type"] == "zamba":  # Each use of its shared block has its own adapter.
-        return
+    # Each use of Zamba's shared block has its own adapter, so merging unties its weights.
+    is_untied = expected["model_type"] == "zamba"
+    if is_untied:
+        expected["tie_word_embeddings"] = False
     if keys := [key for key in {*found, *expected} if found.get(key) != expected.get(key)]:
         raise Differs(f"The merged configuration differs in {min(keys)}.")
     found, expected = (load_file(each / "model.safetensors") for each in (merged, base))
+    if is_untied:
+        found = {name: each for name, each in found.items() if name in expected}
     if names := found.keys() ^ expected.keys():
         raise Differs(f"Only one of the base and the merged model has {min(names)}.")
     changed = [name for name in found if not torch.equal(found[name], expected[name])]

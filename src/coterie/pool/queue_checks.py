@@ -54,7 +54,7 @@ def chosen_devices(queue: Queue, names: Sequence[str]) -> list[dict[str, Any]]:
 
 
 def _member_names(queue: Queue) -> set[str]:
-    """Return the names of the added and the paired machines."""
+    """Return the names of the machines that have joined with `pool add` or `join --stay`."""
     from coterie.cluster.transport.pairing.store import PairingStore  # It is slow to import.
 
     added = {host.name for host in Hosts(queue.folder).all()}

@@ -102,10 +102,10 @@ def _check_vocabulary(base: Any, folder: Path) -> None:
 
 
 def exact_config(base: nn.Module, folder: Path) -> Any:
-    """Read an adapter's configuration, and keep its names of layers from standing for experts.
+    """Read an adapter's PEFT configuration, and make its `target_modules` unambiguous.
 
-    PEFT shortens the names that it saves, but when it loads `down_proj`, it also adapts the fused
-    experts of that name. With its parent, as in `mlp.down_proj`, a name stands only for layers.
+    PEFT saves short names such as `down_proj`. When it loads them, it also adapts the fused expert
+    weights of that name. A name with its parent, such as `mlp.down_proj`, matches only modules.
     """
     import peft
 

@@ -218,9 +218,12 @@ class _Trained:
         return model
 
     def _untie(self, pretrained: TensorFiles) -> dict[str, ReadRows]:
-        """Untie all weights if an adapter has changed a tied one, and return their readers.
+        """Untie all tied weights if the adapter changes any of them.
 
-        Transformers has one setting for all ties, and would draw the omitted weights at random.
+        `tie_word_embeddings=False` ends every tie, so each of these weights must be saved.
+
+        Returns:
+            For each untied weight, a function that reads its values from the base model's files.
         """
         names_of = defaultdict(list)
         for name, tensor in self.named.named_parameters(remove_duplicate=False):
