@@ -35,6 +35,11 @@ def run_tests(session: nox.Session, *options: str, wrapper: tuple[str, ...] = ()
     session.run(*wrapper, python, "-m", "pytest", *arguments, external=True)
 
 
+def end_hangs(limit_s: int) -> tuple[str, ...]:
+    """Return the options with which a test that hangs prints its stacks and fails."""
+    return "-o", f"faulthandler_timeout={limit_s}", "-o", "faulthandler_exit_on_timeout=true"
+
+
 def extend_base(session: nox.Session) -> None:
     """Let the session see the packages of `.venv`, which saves installing torch again."""
     [packages] = Path(session.virtualenv.location).glob("lib/python*/site-packages")
@@ -73,29 +78,27 @@ def install_libraries(session: nox.Session) -> None:
 @nox.session(python=False)
 def unit(session: nox.Session) -> None:
     """Decisions and small units, as in `make test`."""
-    # A test that is silent for two minutes hangs. It then prints its stacks and fails.
-    end_hangs = ("-o", "faulthandler_timeout=120", "-o", "faulthandler_exit_on_timeout=true")
-    run_tests(session, *NOT_SLOW, *PARALLEL, *end_hangs)
+    run_tests(session, *NOT_SLOW, *PARALLEL, *end_hangs(120))
 
 
 @nox.session(python=False)
 def core(session: nox.Session) -> None:
     """Simulated runs, real processes, links and failures, without the optional libraries."""
-    run_tests(session, *NOT_SLOW, *PARALLEL_BY_FILE)
+    run_tests(session, *NOT_SLOW, *PARALLEL_BY_FILE, *end_hangs(1200))
 
 
 @nox.session
 def libraries(session: nox.Session) -> None:
     """Transformers, PEFT, TRL, sentence-transformers, Keras and Lightning."""
     install_libraries(session)
-    run_tests(session, *NOT_SLOW, *PARALLEL)
+    run_tests(session, *NOT_SLOW, *PARALLEL, *end_hangs(1200))
 
 
 @nox.session
 def gpu(session: nox.Session) -> None:
     """Jobs, scripts, fine-tuning and serving on an emulated GPU."""
     install_libraries(session)
-    run_tests(session, *NOT_SLOW, *PARALLEL_BY_FILE)
+    run_tests(session, *NOT_SLOW, *PARALLEL_BY_FILE, *end_hangs(1200))
 
 
 # -- System suites ---------------------------------------------------------------------------------

@@ -92,3 +92,11 @@ def test_an_earlier_key_opens_nothing_after_a_renewal() -> None:
         connected.wait(["bob"], 10 * SOON)
     with pytest.raises(dist.DistNetworkError, match="another key"):
         AddressStore(earlier).set("bob", b"elsewhere")
+
+
+def test_dropping_a_store_during_its_handshake_does_not_block_later_stores(endpoint: str) -> None:
+    for number in range(100):
+        dropped = AddressStore(endpoint)
+        time.sleep(number * 2e-5)  # Each store is dropped at another point of its handshake.
+        del dropped
+        assert AddressStore(endpoint, timedelta(seconds=30)).add("drops", 1) == number + 1

@@ -89,8 +89,7 @@ class Dialer:
     def close(self, delivers: bool = True) -> None:
         """Disconnect, by default after sending what is queued."""
         self.locator.remove(self)
-        self.socket.disable_monitor()
-        self.monitor.close(linger=0)
+        self._handshakes.close()
         self.socket.close(linger=sockets.LINGER_MS if delivers else 0)
         if self._tunnel is not None:
             self._tunnel.close(sockets.LINGER_MS / 1000 if delivers else 0.0)

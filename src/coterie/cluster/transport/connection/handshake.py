@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import uuid
+import weakref
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from typing import Any
@@ -27,7 +29,8 @@ class Handshake(Enum):
 class HandshakeMonitor:
     """Interprets the events of a client's socket. Poll `socket` to wait for them.
 
-    `on_connection` is called with the file descriptor of each new TCP connection.
+    `on_connection` is called with the file descriptor of each new TCP connection. `close` stops
+    the monitor, and so does dropping the last reference to it.
     """
 
     def __init__(
@@ -46,6 +49,8 @@ class HandshakeMonitor:
         # This view blocks even if the socket is asynchronous.
         self._blocking: zmq.Socket[bytes] = zmq.Socket.shadow(self.socket.underlying)
         self._num_failures = 0  # in a row
+        self.close = weakref.finalize(self, _stop, client, self.socket, os.getpid())
+        self.close.atexit = False  # Another thread may still use the sockets.
 
     def read(self) -> Handshake:
         """Read the next event."""
@@ -72,3 +77,11 @@ class HandshakeMonitor:
             return Handshake.KEY_REFUSED
         self._num_failures += 1
         return Handshake.WRONG_LISTENER if self._num_failures == MAX_FAILURES else Handshake.PENDING
+
+
+def _stop(client: zmq.Socket[Any], events: zmq.Socket[Any], owner_pid: int) -> None:
+    # The order matters. An event that has no reader blocks the context's I/O thread for ever, and
+    # with it all other sockets of that context (zeromq/libzmq#3575).
+    if os.getpid() == owner_pid and not client.closed:
+        client.disable_monitor()
+    events.close(linger=0)
