@@ -14,10 +14,13 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
+from coterie.config.language_model import LoraSpec
 from coterie.errors import JobError
+from coterie.llm.training import lora_targets
 from coterie.serving.exports.export_folder import export_folder
 from coterie.serving.loading.load import load_trained
 from coterie.serving.loading.source import Source
+from tests.libraries.families import family_config
 from tests.libraries.tiny_models import ADAMW, bert, gpt2, pad, texts, transformers
 from tests.support.llm.encoders import save
 
@@ -63,6 +66,15 @@ def test_an_adapter_opens_on_its_base_and_holds_nothing_of_it(base: Path, tmp_pa
     assert torch.equal(logits, trained.module(TOKENS).logits)
     assert not torch.equal(logits, load(base)(TOKENS).logits)
     assert [f.name for f in tmp_path.glob("out/*.safetensors")] == ["adapter_model.safetensors"]
+
+
+def test_an_adapter_of_shared_experts_opens_without_further_layers(tmp_path: Path) -> None:
+    config = family_config("deepseek-v3")
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path / "base")
+    model = lora_targets.with_adapter(load(tmp_path / "base"), LoraSpec(rank=2))
+    export_folder(fine_tuned(model, tmp_path), tmp_path / "out")
+    opened = peft.PeftModel.from_pretrained(load(tmp_path / "base"), tmp_path / "out")
+    assert opened.state_dict().keys() == model.state_dict().keys()
 
 
 def test_an_adapter_of_another_base_is_refused(base: Path, tmp_path: Path) -> None:

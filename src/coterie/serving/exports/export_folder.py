@@ -12,6 +12,7 @@ from coterie.config.hub_specs import DetectionSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
+from coterie.data.pretrained.adapter_folder import exact_config
 from coterie.data.pretrained.model_files import ADAPTER_FILE
 from coterie.errors import JobError
 from coterie.llm.export.folder import (
@@ -28,6 +29,7 @@ from coterie.llm.export.merge import (
     merge_adapter,
 )
 from coterie.machine.dependencies.torch_internals import uncompiled
+from coterie.machine.dependencies.torch_modules import base_model
 from coterie.serving.loading.language_run import load_run_tokenizer
 from coterie.serving.loading.load import TrainedModel
 from coterie.serving.loading.load_engine import find_tokenizer, is_language_model
@@ -74,6 +76,8 @@ def export_folder(
             stop_at_end_of_turn(module.generation_config, find_tokenizer(trained, tokenizer))
     with writing(folder), partial_folder(folder) as partial:
         module.save_pretrained(str(partial))
+        if is_adapted(module):
+            exact_config(base_model(module), partial).save_pretrained(str(partial))
         check_reopened(module, str(partial))
         _save_tokenizer(trained, tokenizer, str(partial))
         _save_processing(trained, partial)
