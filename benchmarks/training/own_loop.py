@@ -1,9 +1,9 @@
 """Compare a training script under Coterie with DDP on unequal agents, and with plain Python alone.
 
 On three agents with CPU quotas of 4 : 2 : 1, the arms are three independent processes (`solo`), DDP
-under torchrun, and `coterie run` with `auto` and with `all-reduce`. Throughput is measured in the
-steady state, from the dataset's fetches. The machine's speed drifts between arms, so a reference
-script runs alongside, and ratios are corrected by its speed. Needs root.
+under torchrun, and `coterie run` with its defaults and with a declared reduction. Throughput is
+measured in the steady state, from the model's forward passes. The machine's speed drifts between
+arms, so a reference script runs alongside, and ratios are corrected by its speed. Needs root.
 
 On one device, the script runs without Coterie, with `coterie.join()`, and as the only agent of a
 run.
@@ -38,13 +38,13 @@ NUM_STEPS = 60  # timed steps on one device
 SKIPPED = 5  # warm-up steps before them
 POLL_S = 0.2
 REFERENCE_CORES = 0.3
-ARMS = ("solo", "ddp", "ours", "ours, all-reduce")
+ARMS = ("solo", "ddp", "ours", "ours, declared")
 ALONE = ("plain", "joined", "run --agents 1")
 
 
 @dataclass(frozen=True)
-class Fetch:
-    """A batch that the dataset returned to a training loop."""
+class Pass:
+    """A forward pass of a training loop."""
 
     time_s: float
     cpu_s: float  # CPU time of the process so far
@@ -52,32 +52,32 @@ class Fetch:
     num: int
 
 
-def fetches(folder: Path) -> dict[int, list[Fetch]]:
-    """Read the fetches of each process by pid, ignoring an incomplete last line."""
+def passes(folder: Path) -> dict[int, list[Pass]]:
+    """Read the passes of each process by pid, ignoring an incomplete last line."""
     found = {}
     for path in folder.glob("*.jsonl"):
         lines = path.read_text().splitlines(keepends=True)
-        told = [Fetch(**json.loads(line)) for line in lines if line.endswith("\n")]
+        told = [Pass(**json.loads(line)) for line in lines if line.endswith("\n")]
         if told:
             found[int(path.stem)] = told
     return found
 
 
-def within(told: Sequence[Fetch], start_s: float, stop_s: float) -> list[Fetch]:
-    return [fetch for fetch in told if start_s <= fetch.time_s <= stop_s]
+def within(told: Sequence[Pass], start_s: float, stop_s: float) -> list[Pass]:
+    return [each for each in told if start_s <= each.time_s <= stop_s]
 
 
-def per_s(told: Sequence[Fetch]) -> float:
-    """Return the samples per second of one process between its first and last fetch.
+def per_s(told: Sequence[Pass]) -> float:
+    """Return the samples per second of one process between its first and last pass.
 
-    >>> per_s([Fetch(t, 0.0, 0, 10) for t in (1.0, 3.0, 5.0)])
+    >>> per_s([Pass(t, 0.0, 0, 10) for t in (1.0, 3.0, 5.0)])
     5.0
     """
-    return sum(fetch.num for fetch in told[:-1]) / (told[-1].time_s - told[0].time_s)
+    return sum(each.num for each in told[:-1]) / (told[-1].time_s - told[0].time_s)
 
 
-def busy(told: Sequence[Fetch]) -> float:
-    """Return the CPU seconds per second of one process between its first and last fetch."""
+def busy(told: Sequence[Pass]) -> float:
+    """Return the CPU seconds per second of one process between its first and last pass."""
     return (told[-1].cpu_s - told[0].cpu_s) / (told[-1].time_s - told[0].time_s)
 
 
@@ -109,9 +109,9 @@ def running(argv: Sequence[str], folder: Path, **env: str) -> Iterator[subproces
 
 
 def await_first(folder: Path, num: int, programs: Sequence[subprocess.Popen[bytes]]) -> list[int]:
-    """Wait until `num` processes have fetched a batch, and return their pids by rank."""
+    """Wait until `num` processes have called the model, and return their pids by rank."""
     limit_s = time.monotonic() + START_S
-    while len(told := fetches(folder)) < num:
+    while len(told := passes(folder)) < num:
         if time.monotonic() > limit_s or any(program.poll() is not None for program in programs):
             words = (folder / "words").read_text()[-2000:]
             raise RuntimeError(f"Only {len(told)} of {num} processes started to train:\n{words}")
@@ -148,8 +148,8 @@ def metered(folder: Path) -> Group:
     start_s = time.monotonic()
     time.sleep(MEASURE_S)
     stop_s = time.monotonic()
-    windows = [within(told, start_s, stop_s) for told in fetches(folder).values()]
-    at_work = [window for window in windows if window]  # idle agents fetch nothing
+    windows = [within(told, start_s, stop_s) for told in passes(folder).values()]
+    at_work = [window for window in windows if window]  # idle agents compute nothing
     return Group([*map(per_s, at_work)], [*map(busy, at_work)], (start_s, stop_s))
 
 
@@ -179,8 +179,8 @@ def ddp(folder: Path) -> Group:
     return throttled([[sys.executable, *words, "ddp.py"]], folder)
 
 
-def ours(folder: Path, strategy: str = "auto") -> Group:
-    words = ["-m", "coterie.cli", "run", "--agents", str(len(SPEEDS)), "--strategy", strategy]
+def ours(folder: Path, *options: str) -> Group:
+    words = ["-m", "coterie.cli", "run", "--agents", str(len(SPEEDS)), *options]
     words += ["--set", f"agents.speeds={list(SPEEDS)}", "--runs", str(folder), "--json", "ours.py"]
     with running([sys.executable, *words], folder) as program:
         await_first(folder, 1, [program])
@@ -196,7 +196,7 @@ RUN: Mapping[str, Callable[[Path], Group]] = {
     "solo": solo,
     "ddp": ddp,
     "ours": ours,
-    "ours, all-reduce": lambda folder: ours(folder, "all-reduce"),
+    "ours, declared": lambda folder: ours(folder, "--set", "loss_reduction=mean"),
 }
 
 
@@ -214,7 +214,7 @@ def reference() -> Iterator[Callable[[float, float], float]]:
         throttle.apply(pid)
 
         def speed(start_s: float, stop_s: float) -> float:
-            window = within(fetches(Path(name))[pid], start_s, stop_s)
+            window = within(passes(Path(name))[pid], start_s, stop_s)
             return per_s(window) / busy(window)
 
         yield speed
@@ -248,7 +248,7 @@ def _steps(arm: str) -> dict[str, float]:
         words = {"plain": ["plain.py"], "joined": ["ours.py"]}.get(arm, run)
         with running([sys.executable, *words], folder) as program:
             await_first(folder, 1, [program])
-            while len(told := next(iter(fetches(folder).values()))) < wanted:
+            while len(told := next(iter(passes(folder).values()))) < wanted:
                 if program.poll() is not None:
                     raise RuntimeError((folder / "words").read_text()[-2000:])
                 time.sleep(POLL_S)
